@@ -333,7 +333,7 @@ JOB_COUNTS: Final = TableLayout(
         _number_column("running", "RUNNING"),
         _number_column("suspended", "SUSPENDED"),
         _number_column("failed", "FAILED"),
-        _number_column("finished", "FINISHED"),
+        _number_column("ended", "ENDED"),
         Column(
             "paused",
             "STATE",

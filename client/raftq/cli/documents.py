@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 Document: TypeAlias = dict[str, Any]
 
 _JOB_COUNT_FIELDS: Final = (
-    "name", "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "finished",
+    "name", "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "ended",
 )  # fmt: skip
 # In any document, a field with one of these names is taken as ms since the epoch, and printed as RFC 3339.
 _TIME_FIELDS: Final = frozenset(

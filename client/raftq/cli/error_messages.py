@@ -57,7 +57,9 @@ _ADVICE: Final[dict[str, Advice]] = {
         NOTHING, "upgrade the node, if it runs an older version than this command: raftq version"
     ),
     "task_not_found": Advice(
-        NOTHING, "see what happened to it, if it is gone: raftq get ID --history"
+        NOTHING,
+        "see what happened to it, if it is gone: raftq get ID --history."
+        " To find a workflow's id: raftq workflows --key-prefix KEY",
     ),
     "member_not_found": Advice(NOTHING, "list the nodes: raftq cluster"),
     "change_refused": Advice(CONFLICT, "look at the nodes: raftq cluster"),

@@ -13,8 +13,15 @@ from raftq.wire.printable import printable
 def follow(invocation: Invocation, client: Client, id_: str) -> bool:
     """Print until the run is over, and return whether it has finished. Scripts get each event as a line of JSON."""
     reader, is_in_line = StreamReader(id_, 0), False
+    steps_with_output = set[str]()
     while True:
         for event in run_on(client, reader.read):
+            if event.type == "chunk":
+                steps_with_output.add(event.step)
+            elif event.type == "retry" and invocation.printer.is_table:
+                if event.step not in steps_with_output:
+                    continue
+                steps_with_output.remove(event.step)
             if not invocation.printer.is_table:
                 click.echo(json_text(_document(event)))
             elif text := _text(event, is_in_line=is_in_line):

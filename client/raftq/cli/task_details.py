@@ -86,7 +86,11 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     state = task_state(task, now_ms)
     is_blocked_or_ready = task.after or task.at <= now_ms
     is_in_progress = task.kind == "workflow" and task.claims and not is_blocked_or_ready
-    if is_blocked_or_ready or is_in_progress:
+    if task.state == "waiting" and task.kind in ("job", "workflow"):
+        state = state.replace("ready", "waiting")
+    if reason.code == "failed":
+        state = "failed"
+    elif is_blocked_or_ready or is_in_progress:
         state = f"{task.state if is_in_progress else state}: {printable(reason.text)}"
     elif not _has_claimant(task):
         state = f"waiting, due {state}"

@@ -2,6 +2,8 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from raftq.cli.output import json_text
@@ -56,6 +58,7 @@ def _step_line(step: "TimelineStep") -> str:
     outcome = "" if step.result is None else json_text(step.result)
     parts = [
         step.purpose or step.name,
+        f"compensates {step.undoes}" if step.undoes else "",
         _state_text(step),
         f"attempt {len(step.retries) + 1}" if step.retries else "",
         f"child {step.child}" if step.child else "",
@@ -67,7 +70,7 @@ def _step_line(step: "TimelineStep") -> str:
 def _state_text(step: "TimelineStep") -> str:
     queue_time = format_duration(max(0, step.began - step.started))
     queued = f", queued for {queue_time}" if step.began else ""
-    if step.ended and step.purpose == "timeout":
+    if step.ended and step.purpose in ("timeout", "signal"):
         return "expired" if step.state == "done" else "not reached"
     if step.ended:
         took = format_duration(max(0, step.ended - (step.began or step.started)))
@@ -102,7 +105,8 @@ def _wait_line(wait: "SignalWait", workflow: "WorkflowReport") -> str:
 
 def step_details(step: "TimelineStep") -> Iterator[tuple[str, list[str]]]:
     """Yield the labels and lines that describe one step, with its whole result and errors."""
-    yield "step", [f"{step.number}  {step.purpose or step.name}"]
+    name = "timeout of a signal" if step.purpose == "signal" else step.purpose or step.name
+    yield "step", [f"{step.number}  {name}"]
     yield "state", [_state_text(step)]
     yield "started", [local_clock(step.started)]
     yield "child", step.child.splitlines()
@@ -119,8 +123,14 @@ def _short(text: str) -> str:
 
 def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
     """Return a sentence that names the steps, given as numbers and names, that will run again."""
-    if not (steps := list(numbered)):
+    runs = [
+        list(run) for _, run in groupby(numbered, key=itemgetter(1))
+    ]  # such as a map's children
+    if not runs:
         return "no step runs again; its body runs with the current code"
-    names = ", ".join(f"{number} {name}" for number, name in steps[:_MAX_NAMED])
-    more = f" and {len(steps) - _MAX_NAMED} more" if len(steps) > _MAX_NAMED else ""
+    names = ", ".join(
+        f"{run[0][0]} {run[0][1]}" + (f" ({len(run)} times)" if len(run) > 1 else "")
+        for run in runs[:_MAX_NAMED]
+    )
+    more = f" and {sum(map(len, runs[_MAX_NAMED:]))} more" if len(runs) > _MAX_NAMED else ""
     return printable(f"these steps run again: {names}{more}")

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Container, Coroutine, Itera
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial, wraps
+from math import inf
 from typing import (
     Any,
     ClassVar,
@@ -420,6 +421,9 @@ class Job(MigrationHints, Generic[R_co]):
                 if status.state in {"finished", "cancelled"}:
                     return TimeoutError(f"{self} has ended just after the timeout")
                 reason = status.reason or "it is running"
+                in_memory = self.function.app.in_memory
+                if in_memory and in_memory.max_wait_s < inf and status.state == "waiting":
+                    reason = "in a test, jobs run only during InMemoryApp.advance()"
                 if error_line := status.error.partition("\n")[0]:
                     reason += f"; last error: {error_line}"
             except JobNotFound:  # the job has ended meanwhile

@@ -114,7 +114,7 @@ def _obstacles(entries: Sequence[Entry], step: int) -> Iterator[Obstacle]:
     rows, cut = rows_of(entries), _cut(entries, step)
     for row in rows[min(step, len(rows)) - 1 :]:  # nothing can follow the last undos
         if 0 < row.undoes < step:  # the fork would go on with a payment that was refunded
-            yield Obstacle(row.undoes, "was undone")
+            yield Obstacle(row.undoes, "was compensated")
     for event in _events_of(cut.tail) if cut.is_early else ():
         if isinstance(event, wire.Redo) and event.numbers:  # it would get a new idempotency key
             yield Obstacle(min(event.numbers), "has failed")

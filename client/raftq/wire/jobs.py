@@ -95,7 +95,7 @@ class JobCounts(Reply, kw_only=True):
     """The number of jobs of the function ``name`` in each state.
 
     ``suspended`` counts the workflows that wait for a signal, a child or a timer.
-    ``finished`` counts all that have ended and are kept, also cancelled jobs and failed children of workflows.
+    ``ended`` counts those that are kept after they have finished or were cancelled, and the failed children of workflows.
     ``queue`` has the settings of the function's own queue, and is missing while that is empty.
     """
 
@@ -107,7 +107,7 @@ class JobCounts(Reply, kw_only=True):
     running: int = 0
     suspended: int = 0
     failed: int = 0
-    finished: int = 0
+    ended: int = 0
     queue: Queue | UnsetType = UNSET
 
 

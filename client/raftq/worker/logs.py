@@ -105,7 +105,10 @@ class TaskLog:
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:
-            self(logging.INFO, "%s is waiting for %s", name, waits_for, seconds=took_s)
+            # A map wakes its workflow for every few children.
+            is_repeated = waits_for == "its children" and self.task.claims > 1
+            level = logging.DEBUG if is_repeated else logging.INFO
+            self(level, "%s is waiting for %s", name, waits_for, seconds=took_s)
         else:
             text = "%s released after %.3f s; it can run again in %s"
             self(logging.INFO, text, name, took_s, pause, seconds=took_s)

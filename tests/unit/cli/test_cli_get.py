@@ -35,7 +35,7 @@ def test_get_shows_multiline_traceback():
     assert lines[:5] == [
         "id        t1, version 1",
         "queue     emails/err",
-        "state     ready 10s: it has failed permanently",
+        "state     failed",
         "failed in emails",
         "attempts  3",
     ]

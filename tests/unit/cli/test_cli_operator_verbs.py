@@ -339,7 +339,7 @@ def test_jobs_counts_by_function_and_state():
         "running": 1,
         "suspended": 5,
         "failed": 4,
-        "finished": 7,
+        "ended": 7,
     }
     counts = [
         JobCounts(name="/shop/mail", **states, queue=queue("/shop/mail", paused=True)),

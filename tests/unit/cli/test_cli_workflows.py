@@ -178,7 +178,7 @@ def test_fork_names_steps_and_needs_confirmation(shop):
     assert f"raftq fork {handle.id}" in run("get", handle.id, "-o", "table").out
     refused = run("fork", handle.id, "--step", "1")
     assert refused.code == 2
-    assert "step 1 was undone" in run("fork", handle.id, "--step", "2", "--yes").err
+    assert "step 1 was compensated" in run("fork", handle.id, "--step", "2", "--yes").err
     assert re.match(r"these steps run again: 1 \S*str\n", refused.err)
     forked = handle.function.job(id=run("fork", handle.id, "--yes").out.strip())
     jobs.advance()
@@ -205,7 +205,7 @@ def test_fork_continues_the_workflows_that_requeue_has_skipped(selection):
             said = run(f"requeue {selection} {flag}")
             assert (said.code, "2 workflows cannot be requeued" in said.err) == (4, True)
         assert "--all" in run(f"fork {selection.split()[0]} --yes").err
-        assert run(f"fork {selection} --step 2 --yes").code == 1  # step 1 was undone
+        assert run(f"fork {selection} --step 2 --yes").code == 1  # step 1 was compensated
         assert (run(f"fork {selection} --dry-run").out, run(f"fork {selection}").code) == ("", 2)
         assert len(run(f"fork {selection} --yes").out.split()) == 2
         jobs.advance()

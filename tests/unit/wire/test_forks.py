@@ -84,8 +84,8 @@ def test_default_step_after_a_cancellation_is_a_failed_step_only_if_it_has_ended
     ("entries", "step", "found"),
     [
         (COMPENSATED, 1, None),
-        (COMPENSATED, 2, (1, "was undone")),
-        (COMPENSATED, 4, (1, "was undone")),
+        (COMPENSATED, 2, (1, "was compensated")),
+        (COMPENSATED, 4, (1, "was compensated")),
         (journal([START, STEP], [failed(1)], [REDO_1]), 2, (1, "has failed")),
         (journal([START, STEP], [failed(1)], [REDO_1], [STEP]), 2, None),
         (journal([START, CHILD, STEP], [Done(1)]), 2, None),

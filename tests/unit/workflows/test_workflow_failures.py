@@ -432,7 +432,7 @@ def test_fork_refuses_to_reuse_step_that_was_undone(app, jobs, log):
     handle = order.enqueue()
     jobs.advance()
     for step in (3, 4):
-        with pytest.raises(ValueError, match="step 2 was undone: fork at step 2 or earlier"):
+        with pytest.raises(ValueError, match="step 2 was compensated: fork at step 2 or earlier"):
             handle.fork(step=step)
     handle.fork(step=2)
     jobs.advance()

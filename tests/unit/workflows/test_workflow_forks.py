@@ -62,7 +62,7 @@ def test_fork_is_refused_if_the_workflow_has_a_successor(jobs, shop, order, key)
     fork = run(jobs, handle.fork(2))
     with pytest.raises(ValueError, match=f"raftq fork {fork.id}"):
         handle.fork(2)
-    with pytest.raises(ValueError, match="step 1 was undone"):
+    with pytest.raises(ValueError, match="step 1 was compensated"):
         fork.fork(2)
     assert shop.names == ["charge", "ship", "ship", "undo charge"]
     assert (handle.read().state, handle.read().successor) == ("finished", fork.id)

@@ -99,7 +99,7 @@ def test_worker_logs_what_a_workflow_waits_for_but_no_chores(app, jobs, caplog):
     handle.send("paid")
     jobs.advance()
     assert f"{handle.id} of /shop/order is waiting for signal paid or refused" in caplog.text
-    assert f"{handle.id} of /shop/order is waiting for its children" in caplog.text
+    assert "waiting for its children" not in caplog.text  # a map would repeat it for every wake-up
 
 
 @pytest.mark.parametrize("delay", [None, "1h"])

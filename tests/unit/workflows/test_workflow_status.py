@@ -188,6 +188,42 @@ def test_check_groups_the_errors_of_one_failing_step_by_their_type(app, jobs, lo
     assert [it.status().state for it in handles] == ["finished"] * 3 + ["retrying"]
 
 
+def test_check_reports_failing_steps_beside_dead_letters_with_their_error(app, jobs):
+    def charge() -> None:
+        raise OSError("the bank is down")
+
+    @app.workflow(backoff="1m")
+    async def order(flow, attempts: int) -> None:
+        await flow.options(attempts=attempts).step(charge)
+
+    for attempts in (5, 0, 0):
+        order.enqueue(attempts)
+    jobs.advance("30m")
+    text = cli(jobs, "check")
+    assert "were dead-lettered" in text
+    assert "Steps of workflows in /shop/order are failing" in text
+
+
+def test_cli_summarizes_a_failed_saga(app, jobs):
+    @app.job
+    def ocr(page: int) -> None: ...
+
+    @app.workflow
+    async def scan(flow) -> None:
+        await flow.options(undo=len).step(str)
+        await flow.map(ocr, range(20))
+        raise OSError
+
+    handle = scan.enqueue()
+    with pytest.raises(TimeoutError, match="advance"):
+        handle.result(timeout=0.01)
+    jobs.advance()
+    text = cli(jobs, "get", handle.id)
+    assert ("state     failed\n" in text, "compensates 1" in text) == (True, True)
+    assert "claimed" not in text
+    assert "2 /shop/ocr (20 times)" in cli(jobs, "fork", handle.id, "--dry-run")
+
+
 def test_signal_does_not_retry_failing_step_early(jobs, charging):
     handle = charging.enqueue()
     jobs.advance()

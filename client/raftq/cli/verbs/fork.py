@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     "--step",
     type=click.IntRange(min=1),
     help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
-    " cancelled, or the first step that was undone]",
+    " cancelled, or the first step that was compensated]",
 )
 @click.option("--all", "everything", is_flag=True, help="All workflows that have failed in QUEUE.")
 @error_filter_options

@@ -118,7 +118,8 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
         + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
         + _timeline(client, task)
         + _dependents(client, task.id)
-        + _history(client, task.id)
+        # A workflow is claimed and released for each of its waits, which its timeline shows better.
+        + ("" if task.kind == "workflow" and task.claims else _history(client, task.id))
     )
 
 

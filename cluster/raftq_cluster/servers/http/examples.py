@@ -190,7 +190,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                 "delayed": 1,
                 "suspended": 0,
                 "failed": 0,
-                "finished": 0,
+                "ended": 0,
                 "oldest_ready_at": _NOW_MS,
             },
             "queues": [

@@ -136,8 +136,11 @@ async def task_problems(
         retried_in[failure.queue].append(failure)
     for queue in failing[:MAX_PROBLEMS_PER_KIND]:
         errors = retried_in[queue.name]
-        if errors and (queue.name, errors[0].error) not in reported:
-            problems += await _retried_problem(service, queue, errors, deployments)
+        # Workflows with a failing step need another command than dead-lettered ones, and can still avoid compensation.
+        groups = await group_errors(service, errors)
+        has_steps = any(group.reason_code == "step_failed" for group in groups)
+        if groups and (has_steps or (queue.name, errors[0].error) not in reported):
+            problems.append(_retried_problem(queue, errors, groups, deployments))
     return problems
 
 
@@ -230,13 +233,13 @@ async def _failed_problem(
     )
 
 
-async def _retried_problem(
-    service: ServiceApi, queue: FailingQueue, retried: Sequence[Failure], deployments: _Deployments
-) -> list[Problem]:
-    """Report a failing queue with its most frequent error, unless its tasks are gone by now."""
-    groups = await group_errors(service, retried)
-    if not groups:
-        return []
+def _retried_problem(
+    queue: FailingQueue,
+    retried: Sequence[Failure],
+    groups: Sequence[ErrorGroup],
+    deployments: _Deployments,
+) -> Problem:
+    """Report a failing queue with its most frequent error."""
     group = max(groups, key=lambda group: sum(it.tasks for it in group.failures))
     tasks_to_retry = sum(failure.tasks for failure in retried)
     subject = _fraction_text(tasks_to_retry + queue.dead_lettered, queue.done)
@@ -245,7 +248,7 @@ async def _retried_problem(
         subject, succeeded = "Steps of workflows", ""
     # With the start of the second, a worker that started just before the first failure could seem to have come after it.
     cause = deployments.cause_of(queue.name, queue.since + _REST_OF_SECOND_MS)
-    problem = Problem(
+    return Problem(
         kind="tasks_retrying",
         what=f"{subject} in {queue.name} are failing",
         why=f"{group.text().removesuffix('.')}. They will be retried.{succeeded}",
@@ -256,7 +259,6 @@ async def _retried_problem(
         queue=queue.name,
         error=group.error,
     )
-    return [problem]
 
 
 def _fraction_text(failed: int, done: int) -> str:

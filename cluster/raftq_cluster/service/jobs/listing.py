@@ -234,7 +234,7 @@ async def job_counts(
         name = queue.function or queue.name
         counts = functions.setdefault(name, api.JobCounts(name=name))
         if queue.role == "done":
-            counts.finished += queue.tasks
+            counts.ended += queue.tasks
         elif queue.role == "dead_letter":
             counts.failed += queue.tasks
         else:
