@@ -109,7 +109,8 @@ class IntegerIdClient(Client):
             return
         told = self._count("deq", await self.speaker.deq(self.choose(), queue))
         if isinstance(told.outcome, Numbered) and self.chance.random() < 0.7:
-            self._count("ack", await self.speaker.ack(self.choose(), told.outcome))
+            with suppress(InvalidRequestError):  # it is a workflow that has begun
+                self._count("ack", await self.speaker.ack(self.choose(), told.outcome))
 
     async def close(self) -> None:
         """Close the connection."""
