@@ -679,7 +679,11 @@ class Machine:
             command.set_exception(self.blame(command, load_error(failed.error)))
 
     def _on_stopped(self, stopped: wire.Stopped) -> None:
-        command = self._close_unsuccessful(stopped.number)
+        command = self.open[stopped.number]
+        is_awaited_step = command.kind == "step" and not (command.done() or command.must_stop)
+        if is_awaited_step and self.fork_point.is_passed:
+            return  # today's patches have not cancelled it, so the fork's redo begins it again
+        self._close_unsuccessful(stopped.number)
         if command.done():
             return
         if command.must_stop:

@@ -237,6 +237,32 @@ def test_fork_continues_if_a_patch_ends_a_race_with_the_steps_that_it_reuses(app
     assert (run(jobs, handle.fork(step)).read().state, shop.names) == ("finished", ["ship"])
 
 
+def test_fork_repeats_a_cancelled_step_that_a_patch_no_longer_cancels(app, jobs, shop):
+    async def quote() -> None:
+        shop.call("quote")
+        if shop.broken:
+            await asyncio.Event().wait()
+
+    def release(*, has_patch):
+        async def order(flow) -> None:
+            quoting = asyncio.ensure_future(flow.step(quote))
+            await flow.step(shop.call, "check")
+            if has_patch and flow.patched("wait for the quote"):
+                await quoting
+            quoting.cancel()
+            await flow.step(shop.call, "ship")
+
+        return order
+
+    shop.broken = {"the quote is slow"}
+    handle = run(jobs, deploy(app, release(has_patch=False)).enqueue())
+    deploy(app, release(has_patch=True))
+    shop.broken = set()
+    assert run(jobs, handle.fork(3)).read().state == "finished"
+    quotes = [key for name, key in shop.calls if name == "quote"]
+    assert (len(quotes), len(set(quotes))) == (2, 1)
+
+
 @pytest.fixture
 def nested(app, log):
     """An order with a child and a grandchild, whose second step fails until the log has "repaired"."""
