@@ -123,9 +123,8 @@ def _short(text: str) -> str:
 
 def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
     """Return a sentence that names the steps, given as numbers and names, that will run again."""
-    runs = [
-        list(run) for _, run in groupby(numbered, key=itemgetter(1))
-    ]  # such as a map's children
+    # A map's children have one name.
+    runs = [list(run) for _, run in groupby(numbered, key=itemgetter(1))]
     if not runs:
         return "no step runs again; its body runs with the current code"
     names = ", ".join(

@@ -190,7 +190,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                 "delayed": 1,
                 "suspended": 0,
                 "failed": 0,
-                "ended": 0,
+                "finished": 0,
                 "oldest_ready_at": _NOW_MS,
             },
             "queues": [
@@ -320,7 +320,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "running": 1,
                     "suspended": 0,
                     "failed": 2,
-                    "finished": 7,
+                    "ended": 7,
                 }
             ]
         },
