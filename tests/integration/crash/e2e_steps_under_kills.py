@@ -189,7 +189,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
             assert steps_of(shipped) == ["reserve 0", "charge 250000", "ship to Ada"]
             assert steps_of(refused) == ["reserve 1", *undone]
             assert steps_of(cancelled) == ["reserve 2", *undone]
-            assert answer.result(timeout=WAIT_S) == "It comes on Monday."
+            assert answer.result(timeout=WAIT_S).strip() == examples["agent"]["DEMO_ANSWER"]
             assert (total.result(timeout=WAIT_S), imported(tmp_path)) == (ROWS, ROWS)
             results = {number: job.result(timeout=WAIT_S) for number, job in enumerate(flows)}
     assert {result[-1] for result in results.values()} == {"yes"}
