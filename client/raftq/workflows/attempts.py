@@ -306,4 +306,7 @@ class Attempt:
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
         if self._on_end is not None:  # otherwise it was abandoned, and logged then
             task, command = self._environment.context.task, self._command
-            log_failed_step(task, command.row.name, error, command.failures + 1, pause_ms)
+            # Later, because a logging filter that raises must not keep the attempt from ending.
+            self._loop.call_soon(
+                log_failed_step, task, command.row.name, error, command.failures + 1, pause_ms
+            )

@@ -168,6 +168,13 @@ def test_requeue_retries_failing_step_of_workflow_that_mail_has_woken(jobs, char
     assert shown(handle) == ("suspended", "waiting for signal shipped")
 
 
+def test_failing_step_ends_although_its_log_record_raises(jobs, charging, monkeypatch):
+    monkeypatch.setattr("raftq.workflows.attempts.log_failed_step", lambda *_: 1 / 0)
+    handle = charging.enqueue()
+    jobs.advance()
+    assert handle.status().state == "retrying"
+
+
 def test_check_groups_the_errors_of_one_failing_step_by_their_type(app, jobs, log):
     def charge(name: str) -> None:
         if not log:
