@@ -28,10 +28,16 @@ def httpx_sse(url: str) -> Iterator[str]:
 
 
 def sseclient(url: str) -> Iterator[str]:
+    from requests import ConnectionError as ConnectError
     from sseclient import SSEClient
 
-    for event in SSEClient(url):
-        yield event.data
+    last_id = None
+    while True:  # version 0.0.27 reconnects by itself, but raises if that attempt fails
+        with suppress(ConnectError):
+            for event in SSEClient(url, last_id):
+                last_id = event.id or last_id
+                yield event.data
+        time.sleep(PAUSE_S)
 
 
 async def aiohttp_sse_client(url: str) -> AsyncIterator[str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Self
 
 import pytest
+from tests.support.processes.cluster import until
 from tests.support.processes.node import child_environment
 
 import raftq
@@ -197,9 +198,12 @@ def command_of(pid: int) -> bytes:
 def test_dev_exits_immediately_on_second_ctrl_c(tmp_path):
     with Dev(tmp_path) as dev:
         dev.until(WELCOMED)
-        dev.until("sample worker")  # a process has no command line while it starts its program
-        children = dev.children()
-        (worker,) = [pid for pid in children if b"raftq.cli" in command_of(pid)]
+
+        def workers() -> list[int]:  # a process has no command line while it starts its program
+            return [pid for pid in dev.children() if b"raftq.cli" in command_of(pid)]
+
+        until(workers, "the worker has started")
+        (worker,) = workers()
         os.kill(worker, signal.SIGSTOP)
         os.kill(worker, signal.SIGKILL)  # a process that ends does not end the rest
         dev.until("the worker was killed by SIGKILL")

@@ -61,14 +61,14 @@ async def worker() -> AsyncIterator[None]:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_failure_log_line_is_in_trace_of_job(caplog) -> None:
+async def test_failure_log_line_is_in_trace_of_job(caplog, monkeypatch) -> None:
     traces = dict[str, int]()
 
     def note(record: logging.LogRecord) -> bool:
         traces[record.levelname] = trace.get_current_span().get_span_context().trace_id
         return True
 
-    caplog.handler.addFilter(note)
+    monkeypatch.setattr(caplog.handler, "filters", [note])  # the handler outlives the test
     await charge.aenqueue("never")
     await clock.advance(0)
     assert traces["ERROR"] == spans()[0].context.trace_id

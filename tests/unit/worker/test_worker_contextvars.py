@@ -56,7 +56,7 @@ def lines(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
             seen.append((record.getMessage(), user.get(), Scope.current.get().user, record))
         return True
 
-    caplog.handler.addFilter(look)
+    monkeypatch.setattr(caplog.handler, "filters", [look])  # the handler outlives the test
     caplog.set_level(logging.INFO, "raftq.worker")
     return seen
 
