@@ -17,7 +17,7 @@ def is_admitted(row: TaskRow) -> bool:
 
 
 def goes_on(machine: Machine, row: TaskRow) -> bool:
-    """Return whether a task is a workflow that has started, and has neither been cancelled nor failed for good."""
+    """Return whether a task is a workflow that has started, and has neither been cancelled nor failed permanently."""
     fields, logs = OptionalFields(*row.optional), machine.logs_of(row.id)
     if row.origin or row.queue.endswith("/err"):
         may_owe_undos = fields.reason_code not in ("failed", "needs_fork")
@@ -96,7 +96,7 @@ class AdmissionChecker:
                 )
 
     def _check_end_by_change(self, task: Task, change: op.Change) -> None:
-        """Check that a workflow which a change does not end, but the machine does as replaced, has failed for good."""
+        """Check that a workflow which a change does not end, but the machine does as replaced, has failed permanently."""
         old, options = self._before[task].row, op.ChangeOptions(*change.options)
         fields, queue = OptionalFields(*old.optional), change.queue or old.queue
         if not fields.replaced or options.cancel or "gc=0" in old.queue or "gc=0" in queue:

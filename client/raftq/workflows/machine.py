@@ -398,7 +398,7 @@ class Machine:
         gone with new code, unless steps were undone.
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
-        # A child that starts anew would repeat the steps that the old one has done.
+        # A child that starts again would repeat the steps that the old one has done.
         children = [it for it in failed if it.kind == "workflow" and not it.can_resume]
         if undo := next((it for it in failed if it.row.undoes), None):  # nothing else retries it
             failed, children = [it for it in failed if it not in children], []

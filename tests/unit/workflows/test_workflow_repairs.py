@@ -305,7 +305,7 @@ def test_requeue_resumes_failed_child_workflows_at_their_failed_step(jobs, log, 
     assert len({it for it in log if it != "repaired"}) == 3  # the step has kept its key
 
 
-def test_requeue_starts_no_child_anew_whose_journal_is_no_longer_kept(jobs, log, nested):
+def test_requeue_starts_no_child_again_whose_journal_is_no_longer_kept(jobs, log, nested):
     handle = nested.enqueue()
     jobs.advance("2h")
     log.append("repaired")
@@ -319,7 +319,7 @@ def test_requeue_starts_no_child_anew_whose_journal_is_no_longer_kept(jobs, log,
     assert fork.result() == ["plan", "pack", "ship"]
 
 
-def test_fork_starts_a_child_anew_that_a_requeue_has_resumed(jobs, log, nested):
+def test_fork_starts_a_child_again_that_a_requeue_has_resumed(jobs, log, nested):
     handle = nested.enqueue()
     jobs.advance()
     handle.requeue()
