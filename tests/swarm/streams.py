@@ -114,7 +114,7 @@ class StreamChecker:
         """Only a client that does not complete a task may remove its stream within five minutes of its end."""
         has_ended = row.queue.endswith("gc=0")
         if operation is None or operation[0] == op.COLLECT:
-            is_old = "/gc=0" in row.queue and row.modified + _KEEP_MS <= self._machine.now_ms
+            is_old = "gc=0" in row.queue and row.modified + _KEEP_MS <= self._machine.now_ms
             require(is_old or "/gc=1" in row.queue, "a stream is collected too early", row)
         elif operation[0] == op.MODIFY:
             is_completed = _is_by_holder(op.Modify(*operation), row) and not has_ended
