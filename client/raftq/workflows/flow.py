@@ -465,7 +465,8 @@ class AsyncFlow(BaseFlow):
             while (received := machine.take_signal(names, type_)) is None:
                 deadline = deadline or self._timeout_of(names, timeout)
                 if deadline is not None and deadline.done():
-                    raise TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
+                    error = TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
+                    raise machine.blame(deadline, error)
                 receiver = machine.receiver(names, type_)
                 if deadline is not None:
                     deadline.add_done_callback(partial(_wake, receiver))

@@ -100,6 +100,7 @@ class Command(OrderedFuture):
     is_fixed = False  # whether a timer is for a date, which a fork does not move
     is_placeholder = False  # whether a timer exists only during replay
     cancelled_at = 0  # as ``asked_at``
+    task: asyncio.Task[Any] | None = None  # that has begun a timeout of asyncio
     undo: Callable[[Any], "Command"] | None = None
     undoing: "Command | None" = None  # its compensation, once that was asked for
 
@@ -178,6 +179,7 @@ class Machine:
         self._last_asked_at = 0  # of the recorded commands
         self._last_recorded: Command | None = None
         self._last_timer: Command | None = None  # that has fired
+        self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # of asyncio, that have fired
         self._commands_before_cancel = 0
         self._init_signals()
 
@@ -426,7 +428,19 @@ class Machine:
                 if raised is cause:
                     return command
             if isinstance(cause, TimeoutError):
-                return self._last_timer
+                return self._timeout_behind(cause) or self._last_timer
+        return None
+
+    def _timeout_behind(self, error: TimeoutError) -> Command | None:
+        """Return the timer of the ``asyncio.timeout`` or ``wait_for`` that has raised an error, if one has.
+
+        Other timers can fire during the cleanup, so only the tasks that have ended with this error count.
+        """
+        if not isinstance(error.__context__, asyncio.CancelledError):
+            return None
+        for task, timer in reversed(self._timeouts):
+            if task is self._main or _has_raised(task, error):
+                return timer
         return None
 
     def carried(self) -> list[Event]:
@@ -531,7 +545,10 @@ class Machine:
 
     def timer(self, at_ms: int, purpose: str = "") -> Command:
         """Ask for a timer. The timeout of a wait has a ``purpose``."""
-        return Command(self, Row("timer", "", at_ms, purpose))
+        timer = Command(self, Row("timer", "", at_ms, purpose))
+        if purpose == wire.ASYNCIO_TIMEOUT:
+            timer.task = asyncio.current_task(self.loop)
+        return timer
 
     def placeholder(self, purpose: str) -> Command:
         """Return a timeout that fires only if the journal says so. Call it only during replay."""
@@ -658,6 +675,8 @@ class Machine:
         result, command.result_bytes = None, len(done.result)
         if command.kind == "timer":
             self._last_timer = command
+            if command.task is not None:
+                self._timeouts.append((command.task, command))
         elif command.kind in CHILD_KINDS:
             self.children.add_end(has_succeeded=True)
         if command.decode is not None:
@@ -787,6 +806,11 @@ _HANDLERS: Final[dict[type[Event], Callable[[Machine, Any], None]]] = {
 def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)
+
+
+def _has_raised(task: asyncio.Task[Any], error: BaseException) -> bool:
+    last = task.exception() if task.done() and not task.cancelled() else None
+    return last is not None and any(cause is error for cause in _with_causes(last))
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:

@@ -1,6 +1,7 @@
 """A run has at most one successor, and every failed or cancelled workflow has a way forward."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -163,6 +164,20 @@ def test_fork_with_an_old_idempotency_key_neither_finds_nor_repeats_the_old_fork
     asyncio.run(jobs.queue.call("fork_workflow", request))
     jobs.advance("1s")
     assert len({key for name, key in shop.calls if name == "ship"}) == 4
+
+
+def test_forked_dead_letter_is_kept_as_long_as_other_ended_workflows(app, jobs, shop):
+    @app.workflow(attempts=1, keep="7m")
+    def order(flow) -> None:
+        flow.step(shop.call, "ship")
+
+    shop.broken = {"ship"}
+    handle = run(jobs, order.enqueue())
+    handle.fork()
+    jobs.advance("6m")
+    assert app.client.tasks(id=handle.id)
+    jobs.advance("2m")
+    assert not app.client.tasks(id=handle.id)
 
 
 def test_fork_of_a_short_journal_is_one_log_entry(app, jobs, order):
@@ -379,6 +394,38 @@ def test_requeue_that_would_run_nothing_names_a_fork_that_works(app, jobs, shop,
     fork = run(jobs, handle.fork())
     assert (fork.send("go") and fork.send("ok", True)) or failure not in ("timeout", "declined")
     assert (run(jobs, fork).status().state, shop.names.count("first")) == ("finished", 1)
+
+
+@pytest.mark.parametrize("wait", ["timeout", "wait_for", "receive"])
+@pytest.mark.parametrize("is_in_task", [False, True])
+def test_fork_repeats_the_wait_that_has_timed_out_although_other_timers_fired_later(
+    app, jobs, shop, wait, is_in_task
+):
+    @app.workflow
+    async def order(flow) -> None:
+        async def time_out(seconds):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(flow.receive("never"), seconds)
+
+        async def approve():
+            try:
+                async with asyncio.timeout(60 if wait == "timeout" else None):
+                    receive = flow.receive("go", timeout=60 if wait == "receive" else None)
+                    await (asyncio.wait_for(receive, 60) if wait == "wait_for" else receive)
+            except TimeoutError:
+                await asyncio.gather(time_out(5), flow.sleep(10))
+                raise
+
+        await time_out(1)
+        await flow.step(shop.call, "first")
+        await (asyncio.create_task(approve()) if is_in_task else approve())
+
+    handle = order.enqueue()
+    jobs.advance("2m")
+    fork = run(jobs, handle.fork())
+    fork.send("go")
+    jobs.advance("20s")
+    assert (fork.status().state, shop.names) == ("finished", ["first"])
 
 
 def test_requeue_is_refused_if_a_cancellation_has_waited_for_the_failed_step(app, jobs):

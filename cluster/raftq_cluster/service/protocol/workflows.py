@@ -19,6 +19,7 @@ from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflow_api import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
+from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.jobs import ENDED_STATES
@@ -159,11 +160,12 @@ def succession(
         value=_with_header(old, header | {workflows.SUCCESSOR: id_}),
         force=True,
     )
-    if not has_ended(old):
-        retire.delay_ms = max(old.keep_ms or 0, DAY_MS)
-        retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
     appends = _appends(id_, journal, 0, limits)
     is_complete = len(appends) == len(journal)
+    if not has_ended(old):
+        # Whatever ``keep`` says, a retry of the request needs the original, and an incomplete fork its journal.
+        retire.delay_ms = max(old.keep_ms or DAY_MS, WINDOW_MS if is_complete else DAY_MS)
+        retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
     kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
     insert = wire.Insert(
         queue=function,
