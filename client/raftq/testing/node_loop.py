@@ -18,8 +18,9 @@ from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
 
-# The resolution of test clocks. A timer that is due in less than this time counts as due now.
-TICK_S: Final = 0.001
+# Test clocks round to whole milliseconds, so a timer that is due in less than this time counts as due now. With a
+# whole millisecond, a client's shortest wait would end at once, and the client would repeat it.
+_ROUNDING_S: Final = 0.000_501
 
 
 class NodeTask(Generic[T]):
@@ -82,7 +83,7 @@ class NodeLoop:
         _set_running_loop(self)  # type: ignore[arg-type] # has all loop methods that are used
         try:
             # Run timers first, so that a new call sees the effects of everything that was due before it.
-            due_before_s = self._now_s + TICK_S
+            due_before_s = self._now_s + _ROUNDING_S
             while self.next_timer_s() < due_before_s or self._ready:
                 is_due = self.next_timer_s() < due_before_s
                 handle = heappop(self._timers) if is_due else self._ready.popleft()
