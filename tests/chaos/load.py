@@ -162,7 +162,7 @@ class Load:
         """What all nodes list, each of them the same, by id."""
         listings = {id_: await self._listing(id_) for id_ in self.nodes()}
         (one, here), *rest = listings.items()
-        for other, there in rest:
+        for other, there in () if self.broken else rest:  # a failed listing is no difference
             differ = {key for key in here.keys() | there.keys() if here.get(key) != there.get(key)}
             if differ:
                 self.report(

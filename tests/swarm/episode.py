@@ -307,6 +307,9 @@ class Episode:
         if primary.prefixes.moving:
             return
         self._catch_up(primary, lambda: self._entry(steps.Entry([])))
+        limits = primary.rate_limits
+        if {key for key, _ in limits.throttled.items()}.difference(limits.groups()):
+            return  # a group has its token, and wakes up within ``WAKE_MS``; after an import, at once
         file, replica = _export(primary), Machine()
 
         def apply(*segments: Any) -> Any:

@@ -29,7 +29,7 @@ def is_moved(name: str) -> bool:
 
 
 def is_inseparable(machine: Machine) -> bool:
-    """Return whether a child's outcome, or the reuse of a key, can pass the fence.
+    """Return whether a child's outcome, the reuse of a key, or the change of an awaited task can pass the fence.
 
     The move is then cancelled before anything is copied.
     """
@@ -37,7 +37,12 @@ def is_inseparable(machine: Machine) -> bool:
     outside = [task for task in machine.tasks.values() if task not in inside]
     keys = [OptionalFields(*task.traits.optional) for task in inside]
     has_outside_key = any(one.key and not is_moved(one.key_queue) for one in keys)
-    return has_outside_key or not inside.isdisjoint(map(machine.parent_of, outside))
+    awaited = {id_ for task in inside for id_ in task.traits.after or ()}
+    return (
+        has_outside_key
+        or not inside.isdisjoint(map(machine.parent_of, outside))
+        or any(task.id in awaited for task in outside)
+    )
 
 
 def contents(machine: Machine) -> dict[str, Any]:

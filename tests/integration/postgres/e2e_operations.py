@@ -151,8 +151,8 @@ async def test_log_stays_small_while_large_tasks_pass_through(server, tmp_path):
     database, value, largest = init(server.dsn, tmp_path), os.urandom(900_000), 0
     async with node_over(database) as node, person_at(database) as person:
         for number in range(max(200, int(1_500 * SCALE))):
-            await node.do(insert(f"t{number}", value))
-            await node.do(modify(deletes=[op.Target(f"t{number}", 0)]))
+            (row,) = (await node.do(insert(f"t{number}", value))).inserted
+            await node.do(modify(deletes=[op.Target(row.id, row.version)]))
             largest = max(
                 largest, await person.fetchval("SELECT sum(octet_length(entry)) FROM raftq.log")
             )

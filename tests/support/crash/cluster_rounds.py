@@ -47,6 +47,7 @@ class ClusterRounds:
             # What clients have sent last may be in flight for seconds. A node that ends well has finished it.
             gone = await asyncio.to_thread(self._stop_all)
             await asyncio.to_thread(self._cluster.start, *gone)
+            await asyncio.to_thread(self._cluster.leader)
             await self.load.check()
         finally:
             self._cluster.kill()
