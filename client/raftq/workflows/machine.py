@@ -438,7 +438,7 @@ class Machine:
         """
         if not isinstance(error.__context__, asyncio.CancelledError):
             return None
-        for task, timer in reversed(self._timeouts):
+        for task, timer in self._timeouts[::-1]:
             if task is self._main or _has_raised(task, error):
                 return timer
         return None
