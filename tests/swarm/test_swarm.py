@@ -1,9 +1,6 @@
 """A bounded sample of ``scripts/swarm``, and proof that its generator and checks are complete enough to find bugs."""
 
-import inspect
-import textwrap
 from collections.abc import Iterator
-from types import CodeType
 from typing import Any, get_args, get_type_hints
 
 import pytest
@@ -31,6 +28,7 @@ from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.task_logs import TaskLogs
+from tests.support.mutation import mutate
 from tests.swarm.episode import Episode
 from tests.swarm.generator import OPERATIONS, SETTINGS
 from tests.swarm.search import Failure, run_seed, shrink
@@ -400,14 +398,6 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
 def first_failure(check: str, seed: int) -> Failure:
     failures = filter(None, map(run_seed, range(seed, seed + 20_000)))
     return next(failure for failure in failures if failure.check.startswith(check))
-
-
-def mutate(monkeypatch: pytest.MonkeyPatch, function: Any, old: str, new: str) -> None:
-    source = textwrap.dedent(inspect.getsource(function))
-    assert source.count(old) == 1
-    module = compile(source.replace(old, new), "<mutant>", "exec")
-    (code,) = [constant for constant in module.co_consts if isinstance(constant, CodeType)]
-    monkeypatch.setattr(function, "__code__", code)
 
 
 @pytest.mark.parametrize("name", MUTANTS)

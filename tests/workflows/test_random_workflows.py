@@ -5,6 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from raftq.wire import forks
+from raftq.workflows import compatibility
+from tests.support.mutation import mutate
 from tests.workflows import incidents, operators, properties, streams
 from tests.workflows.simulation import FAULTS
 
@@ -77,3 +80,37 @@ def test_random_workflow_survives_shutdown_at_each_write(seed):
 @pytest.mark.parametrize("version", ["3.11", "3.13"])
 def test_replay_of_journals_from_each_python_has_same_outcome(version):
     assert properties.check_replay(JOURNALS / f"{version}.jsonl")
+
+
+# By the report that it causes: a function, the text to replace in it, the replacement, a check, and its first seed.
+MUTANTS = {
+    "old code has continued after a patch": (
+        compatibility.difference,
+        "name not in replayed.patches",
+        "asks_for_more and name not in replayed.patches",
+        properties.check_releases,
+        10,
+    ),
+    "check_journal has accepted broken code": (
+        compatibility.difference,
+        " or recorded.outcome != replayed.outcome",
+        "",
+        properties.check_releases,
+        40,
+    ),
+    "a step was compensated twice": (
+        forks._obstacles,
+        "0 < row.undoes < step",
+        "False",
+        operators.check_operator,
+        1,
+    ),
+}
+
+
+@pytest.mark.parametrize("report", MUTANTS)
+def test_generator_catches_mutant(monkeypatch, report):
+    *mutation, check, seed = MUTANTS[report]
+    mutate(monkeypatch, *mutation)
+    with pytest.raises(AssertionError, match=report):
+        check(seed)
