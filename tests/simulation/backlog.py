@@ -11,6 +11,7 @@ from functools import partial
 from itertools import count
 from typing import Final, NamedTuple
 
+from raftq_cluster.backends.raft.snapshots.compaction import DRAIN_BYTES
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Modified, Outcome, Refused
 from tests.simulation.cluster import Cluster
@@ -96,7 +97,10 @@ class Backlog:
         )
         sizes = dict(zip(self._nodes, self._shape.free_bytes, strict=True))
         for node, free_bytes in sizes.items():
-            node.disk.resize(node.disk.used_bytes() + free_bytes)
+            # What the earlier phases have left reserves space for its next snapshot, and for being drained.
+            reserved_bytes = node.running._compactor._raw_estimate_bytes()
+            reserved_bytes += DRAIN_BYTES * len(node.running.applier.machine.tasks)
+            node.disk.resize(node.disk.used_bytes() + reserved_bytes + free_bytes)
         await self._restart()
         await cluster.transfer(max(sizes, key=sizes.__getitem__).name)
 
