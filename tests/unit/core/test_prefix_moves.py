@@ -33,6 +33,7 @@ from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.snapshots.prefix_copy import COPIED, InseparableError, prefix_records
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables import prefixes, settings
+from raftq_cluster.core.tables.idempotency import WINDOW_MS
 
 KEY: dict[str, Any] = {"key": "k", "fingerprint": b"12345678"}
 
@@ -236,6 +237,29 @@ def test_copied_refusal_does_not_replace_the_success_of_another_message():
     message = modify(inserts=[op.Insert("/c", "m")], **key)
     new.do(message)
     assert move(old, new).do(message) == Done()
+
+
+@pytest.mark.parametrize("age_ms", [WINDOW_MS - 1_000, WINDOW_MS + 1_000])
+def test_refusal_in_the_target_does_not_prolong_the_deduplication_of_a_copied_key(age_ms):
+    old, new = DocTable(), DocTable()
+    key: dict[str, Any] = {"key": "message", "fingerprint": dialect.DEDUPLICATE}
+    old.do(modify(inserts=[op.Insert("/ns", "first")], **key))
+    new.pass_ms(age_ms)
+    refused = new.do(modify(deletes=[op.Delete("none", 1)], **key))
+    move(old, new).pass_ms(2_000)
+    outcome = new.do(modify(inserts=[op.Insert("/ns", "second")], **key))
+    assert outcome == refused if age_ms > WINDOW_MS else "second" in new.machine.tasks
+
+
+def test_copied_key_does_not_shorten_the_deduplication_of_a_message_in_the_target():
+    old, new = DocTable(), DocTable()
+    key: dict[str, Any] = {"key": "message", "fingerprint": dialect.DEDUPLICATE}
+    old.do(modify(inserts=[op.Insert("/ns", "first")], **key))
+    new.pass_ms(WINDOW_MS - 1_000)
+    message = modify(inserts=[op.Insert("/c", "second")], **key)
+    new.do(message)
+    move(old, new).pass_ms(2_000)
+    assert new.do(message) == Done()
 
 
 def test_former_owner_does_not_store_that_a_task_is_missing():

@@ -25,6 +25,7 @@ from raftq_cluster.core.tables.idempotency import IdempotencyRecord
 from raftq_cluster.core.tables.prefixes import can_match
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.stored_outcomes import REFUSED
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 
 MAX_SCANNED: Final = 2_000  # tasks that are examined between two pauses (a few milliseconds)
@@ -227,10 +228,16 @@ class PrefixLoader(RecordLoader):
     def _load_key(self, record: Record) -> None:
         """Load an idempotency key. If this shard has executed another request with that key, its own record stays."""
         kind, key, fingerprint_and_token, expires_at, *fields = record
-        own = self._state.keys.get(key)
-        is_refusal = type(IdempotencyRecord(*record[2:]).outcome()) is Refused
-        # All ``DEDUPLICATE`` requests have one fingerprint, so a refusal may be that of another request.
-        if own is None or (own.fingerprint_and_token == fingerprint_and_token and not is_refusal):
-            expires_at = max(expires_at, 0 if own is None else own.expires_at)
+        if (own := self._state.keys.get(key)) is not None:
+            # All ``DEDUPLICATE`` requests have one fingerprint, so a refusal on either side may be that of another
+            # request. It neither replaces a success, nor prolongs one.
+            if (
+                own.fingerprint_and_token != fingerprint_and_token
+                or IdempotencyRecord(*record[2:]).outcome_kind == REFUSED
+                or expires_at <= self._state.now_ms
+            ):
+                return
+            if own.outcome_kind != REFUSED:
+                expires_at = max(expires_at, own.expires_at)
             self._state.keys.forget(key)
-            super()._load_key((kind, key, fingerprint_and_token, expires_at, *fields))
+        super()._load_key((kind, key, fingerprint_and_token, expires_at, *fields))
