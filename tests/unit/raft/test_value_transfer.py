@@ -11,11 +11,12 @@ from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster, until
 from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put
-from tests.support.virtual.snapshot_pair import MEMBERS, Follower, machine_with
+from tests.support.virtual.snapshot_pair import MEMBERS, SEGMENT_BYTES, Follower, machine_with
 
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.snapshots import outgoing
 from raftq_cluster.backends.raft.snapshots.outgoing import OutgoingSnapshot
+from raftq_cluster.backends.raft.snapshots.receiver import PAUSE_S
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotStore
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.codec.snapshots import encode_local_chunk
@@ -37,11 +38,14 @@ class Leader:
         self.running: Any = self.node.backend._node
         await self.node.do(*[put(id_, value=value) for id_, value in VALUES.items()])
         await self.node.until(lambda: self.running._spiller._task is None)
+        await self.take_snapshot()
+        return self
+
+    async def take_snapshot(self) -> None:
         self.running._compactor.request_snapshot()
         await self.compact()
         file = self.running._files.store.snapshots.latest()
         self.transfer = OutgoingSnapshot(file, self.running._snapshot_sources(), lambda: None)
-        return self
 
     async def compact(self) -> None:
         for _ in range(2):
@@ -81,6 +85,29 @@ async def test_follower_stores_values_in_its_own_files() -> None:
     leader.transfer.close()
     await leader.compact()
     assert value_files(leader.node.disk) == []
+    await leader.node.backend.stop()
+
+
+async def test_follower_gives_up_its_files_if_a_snapshot_takes_more_space_than_its_size(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each value has a header, and each file takes whole blocks."""
+    monkeypatch.setattr("raftq_cluster.backends.raft.storage.value_files.MAX_FILE_BYTES", 500)
+    leader, follower = await Leader().start(), Follower(VirtualDisk())
+    await leader.give_to(follower, await leader.read(0, leader.transfer.size))
+    leader.transfer.close()
+    await leader.node.do(drop("t0", 0))
+    await leader.take_snapshot()
+    raw = await leader.read(0, leader.transfer.size)
+    disk = follower.disk
+    disk.capacity_bytes = disk.used_bytes() + SEGMENT_BYTES + len(raw)
+    for _ in range(3):
+        disk.room_bytes = disk.capacity_bytes - disk.used_bytes()
+        await leader.give_to(follower, raw)
+        follower.seconds += PAUSE_S
+    assert follower.applier.index == leader.transfer.info.index
+    assert values_on_disk(follower) == {id_: VALUES[id_] for id_ in VALUES if id_ != "t0"}
+    leader.transfer.close()
     await leader.node.backend.stop()
 
 

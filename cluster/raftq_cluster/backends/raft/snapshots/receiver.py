@@ -153,6 +153,7 @@ class SnapshotReceiver:
         self._not_before_s = -float("inf")  # the end of a pause; see ``PAUSE_S``
         self._full_until_s = -float("inf")  # see ``is_disk_full``
         self._is_stopped = False  # after closing, or a fatal error
+        self._has_filled_disk = False  # the last transfer began, and then ran out of space
 
     @property
     def is_disk_full(self) -> bool:
@@ -206,7 +207,9 @@ class SnapshotReceiver:
         old_bytes = self._taker.last_bytes + self._store.journal.memory.data_bytes
         spare_bytes = max(0, self._reserve_bytes - old_bytes)
         afterwards_bytes = receivable_bytes + inventory.total_bytes - spare_bytes
-        is_helpful = receivable_bytes < size <= afterwards_bytes
+        # On disk, a snapshot takes more than its size: values have headers, and files take whole blocks.
+        is_too_large = size > receivable_bytes or self._has_filled_disk
+        is_helpful = is_too_large and size <= afterwards_bytes
         return is_helpful and bool(inventory.clearable(self._applier.index))
 
     async def _clear(self) -> None:
@@ -216,6 +219,7 @@ class SnapshotReceiver:
             numbers = self._store.inventory.clearable(self._applier.index)
             await self._in_thread(lambda: self._store.values.clear(numbers))
             self._store.inventory.note_cleared(numbers)
+            self._has_filled_disk = False
         finally:
             self._taker.resume()
 
@@ -225,7 +229,7 @@ class SnapshotReceiver:
             if self._partial is None:
                 self._values = IncomingValues(self._store.values, self._applier.formats)
                 self._partial = self._snapshots.receive(source.info, source.size, self._values)
-                self._source, self._synced_bytes = source, 0
+                self._source, self._synced_bytes, self._has_filled_disk = source, 0, False
             # Negative if the chunk would leave a gap; at least the chunk's length if it has nothing new.
             duplicate_bytes = self._partial.received_bytes - chunk.offset
             if 0 <= duplicate_bytes < len(chunk.data):
@@ -236,6 +240,7 @@ class SnapshotReceiver:
 
     def _postpone(self, error: StorageFullError) -> None:
         """Begin a pause because the disk is full."""
+        self._has_filled_disk = self._partial is not None
         self._not_before_s = self._monotonic() + PAUSE_S
         self._full_until_s = self._not_before_s + PAUSE_S  # the next attempt comes before
         _log.warning(
