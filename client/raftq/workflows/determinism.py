@@ -10,6 +10,7 @@ import inspect
 import textwrap
 import warnings
 from collections.abc import Iterator
+from tokenize import TokenError
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
@@ -58,8 +59,8 @@ def _calls_of(function: Any) -> Iterator[tuple[int, Any]]:
         lines, first_line = inspect.getsourcelines(function)
         definition: Any = ast.parse(textwrap.dedent("".join(lines))).body[0]
         captured = inspect.getclosurevars(function).nonlocals
-    except (OSError, TypeError, SyntaxError, ValueError):
-        return
+    except (OSError, TypeError, SyntaxError, ValueError, IndexError, TokenError):
+        return  # it has no file, or a deploy has replaced that since the import
     code = function.__code__
     local = {*code.co_varnames, *code.co_cellvars}
     names = {k: v for k, v in {**function.__globals__, **captured}.items() if k not in local}
