@@ -37,6 +37,7 @@ def test_memory_bytes_is_close_to_the_allocated_memory(kind: str, monkeypatch) -
     monkeypatch.setattr("raftq_cluster.backends.api.UNCOUNTED_BYTES", 0)
     built = filled(kind, TASKS)
     chunks = snapshot_of(built)
+    restored(chunks)  # with sys.monitoring, coverage allocates memory when a line first runs
     empty_bytes, _ = allocated_bytes(Machine)
     used_bytes, machine = allocated_bytes(lambda: restored(chunks))
     assert counted_bytes(machine) == counted_bytes(built)
