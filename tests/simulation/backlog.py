@@ -96,10 +96,12 @@ class Backlog:
             min_disk_free_bytes=MIN_FREE_BYTES, min_early_bytes=SEGMENT_BYTES
         )
         sizes = dict(zip(self._nodes, self._shape.free_bytes, strict=True))
+        # What the earlier phases have left reserves space for its next snapshot, and for being drained.
+        reserved_bytes = max(
+            it._compactor._raw_estimate_bytes() + DRAIN_BYTES * len(it.applier.machine.tasks)
+            for it in filter(None, [node.running for node in self._nodes])
+        )
         for node, free_bytes in sizes.items():
-            # What the earlier phases have left reserves space for its next snapshot, and for being drained.
-            reserved_bytes = node.running._compactor._raw_estimate_bytes()
-            reserved_bytes += DRAIN_BYTES * len(node.running.applier.machine.tasks)
             node.disk.resize(node.disk.used_bytes() + reserved_bytes + free_bytes)
         await self._restart()
         await cluster.transfer(max(sizes, key=sizes.__getitem__).name)

@@ -13,5 +13,7 @@ def mutate(monkeypatch: pytest.MonkeyPatch, function: Any, old: str, new: str) -
     source = textwrap.dedent(inspect.getsource(function))
     assert source.count(old) == 1
     module = compile(source.replace(old, new), "<mutant>", "exec")
-    (code,) = [constant for constant in module.co_consts if isinstance(constant, CodeType)]
+    # From Python 3.14 on, the annotations have a code object too.
+    codes = [constant for constant in module.co_consts if isinstance(constant, CodeType)]
+    (code,) = [code for code in codes if code.co_name == function.__name__]
     monkeypatch.setattr(function, "__code__", code)
