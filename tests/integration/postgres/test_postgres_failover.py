@@ -47,6 +47,7 @@ async def done(subject: Subject, operation: Any) -> Any:
             outcome = await subject.do(operation)
             if not (isinstance(outcome, NotDone) and outcome.code == "unavailable"):
                 return outcome
+            await asyncio.sleep(0.01)  # a refusal can come at once, and the node shares this loop
 
 
 async def asked(subject: Subject, query: Any) -> Any:
