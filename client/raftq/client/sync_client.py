@@ -282,6 +282,17 @@ call_on: Final = Client._call
 acall_on: Final = Client._acall
 
 
+class _GreenletLoop(asyncio.SelectorEventLoop):
+    """An event loop that any greenlet of its OS thread wakes by scheduling a callback.
+
+    In each of them, asyncio sees this loop as the running one. So Python 3.15 delivers an executor's result, such as that
+    of a name lookup, with ``call_soon``, which does not wake it.
+    """
+
+    def call_soon(self, *args: Any, **options: Any) -> asyncio.Handle:  # type: ignore[override] # it takes the same
+        return self.call_soon_threadsafe(*args, **options)
+
+
 class _LoopThread:
     """A thread with an event loop, and one async client in it.
 
@@ -301,7 +312,8 @@ class _LoopThread:
             owner = self._shared[self._pid]
             self.loop, self.thread = owner.loop, owner.thread
             return
-        self.loop = asyncio.new_event_loop()  # not uvloop, which would block all greenlets
+        # Not uvloop, which would block all greenlets.
+        self.loop = _GreenletLoop() if self._is_shared else asyncio.new_event_loop()
         self.thread = threading.Thread(target=self._serve, name="raftq-client", daemon=True)
         if self._is_shared:
             self._shared[self._pid] = self  # before start(), which can switch greenlets
