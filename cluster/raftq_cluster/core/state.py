@@ -168,8 +168,6 @@ class State:
         ] = {}  # by task id; only of tasks that have had a record or a status
         # The insertion number of the last inserted task; the size of all tasks' values, headers, errors, links and logs.
         self.seq = self.value_bytes = 0
-        # By queue and group, the refusals of new tasks in the current entry; see ``handlers/ceilings``.
-        self.refused_groups: dict[tuple[str, str], Refused] = {}
         self.usage_by_prefix: dict[str, Usage] = {}  # only prefixes that have tasks
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
@@ -209,9 +207,11 @@ class State:
         self.stored_bytes = 0  # the part of ``value_bytes`` that is on disk
         self.overhead = Overhead()
 
-        # The current entry; in no snapshot. ``begin`` sets ``prng`` and ``sorts_left``.
+        # The current entry; in no snapshot. ``begin`` resets ``prng``, ``sorts_left`` and ``refused_groups``.
         self.prng, self.history = Prng(), HistoryMarks()
         self.sorts_left = 0  # what is left of ``MAX_SORTED``
+        # By queue and group, the refusals of new tasks; see ``handlers/ceilings``.
+        self.refused_groups: dict[tuple[str, str], Refused] = {}
         self.needs_rows = True  # if False, nobody here reads the outcome, so it may omit the tasks
 
         # The effects of the current entry; in no snapshot. At its end, ``Machine`` takes and resets these four.
@@ -231,6 +231,7 @@ class State:
         self.index = index
         self.prng.state = seed
         self.sorts_left = MAX_SORTED
+        self.refused_groups.clear()
         last_ms, self.now_ms = self.now_ms, max(self.now_ms, now_ms)
         if self.grace.is_interrupted:
             self.grace.resume(last_ms, self.now_ms)
@@ -282,7 +283,6 @@ class State:
     def _delete_expired(self) -> None:
         """Delete some of what is no longer needed: idempotency keys, locks without docs, serials of empty queues."""
         self.keys.expire(self.now_ms)
-        self.refused_groups.clear()
         if self.docs.deletion_heap:
             self.docs.expire(self.now_ms)
         if self.numbered_queues.kept:

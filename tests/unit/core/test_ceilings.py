@@ -18,7 +18,7 @@ from tests.support.state_machine.workflow_table import (
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
-from raftq_cluster.core.handlers import ceilings, growth
+from raftq_cluster.core.handlers import ceilings, growth, state_import
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.outcomes import Done, Modified, Refused
 from raftq_cluster.core.request_header import Ceilings, PrefixCap, StoreLimit
@@ -229,6 +229,16 @@ def test_no_task_overtakes_a_refused_one_of_its_group_within_an_entry() -> None:
     ]
     assert list(map(code_of, table.entry(large, small, other))) == ["store_full"] * 2 + ["ok"]
     assert code_of(table.do(small)) == "ok"
+
+
+def test_refusal_of_a_group_ends_with_its_entry_also_during_an_import() -> None:
+    table = WorkflowTable()
+    insert = request(op.Insert(JOBS, "a", value=LARGE, group="g"))
+    table.entry(capped(insert, 1_000), op.Import(op.IMPORT, state_import.REPLACE, "file"))
+    segments = [[op.Import(op.IMPORT, state_import.ABANDON, "")], [capped(insert, 2_000)]]
+    machine = table.machine
+    _, (outcome,) = machine.apply(machine.index + 1, machine.now_ms, 0, segments).outcomes
+    assert code_of(outcome) == "ok"
 
 
 def test_growth_of_prefix_that_the_caps_do_not_cover_can_be_retried_with_its_key() -> None:
