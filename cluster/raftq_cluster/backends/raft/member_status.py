@@ -128,8 +128,19 @@ class MemberStatuses:
         self.tick()
 
     def tick(self) -> None:
-        """Send this node's status report to all other members."""
+        """Send this node's status report to all other members, and forget the removed ones."""
         self._engine.consensus.broadcast(self._status_update())
+        known = self._reports.keys() | self._disk_states.keys()
+        for id_ in known - {member.id for member in self._engine.members}:
+            if self.is_lost(id_):  # otherwise it may have joined, and this node's log lags
+                self._forget(id_)
+
+    def _forget(self, id_: str) -> None:
+        self._clocks.forget(id_)
+        for reports in (self._reports, self._report_fields, self._relayed_by):
+            reports.pop(id_, None)
+        self._disk_states.pop(id_, None)
+        self._disk_changed_s.pop(id_, None)
 
     def on_peer_connected(self, peer: str) -> None:
         """Discard old clock readings of a newly connected member, and send it a status report at once."""

@@ -95,7 +95,7 @@ class ClockMonitor:
         return is_first
 
     def forget(self, peer: str) -> None:
-        """Discard the clock readings of a member that has reconnected."""
+        """Discard the clock readings of a member that has reconnected or was removed."""
         self._offsets.forget(peer)
 
     def _adopt_log_time(self, peer: str) -> None:
