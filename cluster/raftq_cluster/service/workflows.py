@@ -284,7 +284,8 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
     journal = fork_journal(old, entries, step, id_)
-    modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits)
+    now_ms = (await store.ask("time", wire.TimeRequest())).now
+    modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits, now_ms)
     modification.dry_run = request.dry_run
     await store.ask("modify", modification)
     return id_

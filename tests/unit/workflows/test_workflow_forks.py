@@ -180,6 +180,41 @@ def test_forked_dead_letter_is_kept_as_long_as_other_ended_workflows(app, jobs, 
     assert not app.client.tasks(id=handle.id)
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+@pytest.mark.parametrize(("is_interrupted", "kept_m"), [(False, 5), (True, 24 * 60)])
+def test_original_with_a_short_keep_stays_while_its_fork_may_need_it(
+    app, jobs, shop, monkeypatch, has_failed, is_interrupted, kept_m
+):
+    @app.workflow(attempts=1, keep="1m")
+    def order(flow) -> None:
+        for name in ("charge", "pack", "ship"):
+            flow.step(shop.call, name)
+
+    async def die(*_args):
+        raise Refusal("invalid", "the node has died")
+
+    shop.broken = {"ship"} if has_failed else set()
+    handle = run(jobs, order.enqueue())
+    service = jobs.queue._node._service
+    with monkeypatch.context() as patch, suppress(ValueError):
+        if is_interrupted:
+            patch.setattr(service, "limits", replace(service.limits, max_operations=4))
+            patch.setattr(verbs, "_complete", die)
+        handle.fork(3)
+    jobs.advance(f"{kept_m - 1}m")
+    assert app.client.tasks(id=handle.id)
+    jobs.advance("2m")
+    assert not app.client.tasks(id=handle.id)
+
+
+def test_fork_does_not_change_when_a_finished_original_expires(app, jobs, order):
+    handle = run(jobs, order.enqueue())
+    (before,) = app.client.tasks(id=handle.id)
+    jobs.advance("1h")
+    handle.fork(2)
+    assert [task.at for task in app.client.tasks(id=handle.id)] == [before.at]
+
+
 def test_fork_of_a_short_journal_is_one_log_entry(app, jobs, order):
     handle = run(jobs, order.enqueue())
     before = app.client.modify(inserts=[raftq.Insert("/other")]).index

@@ -145,7 +145,12 @@ def fork_journal(
 
 
 def succession(
-    old: wire.Task, origin: ForkOf, id_: str, journal: Sequence[workflows.Entry], limits: Limits
+    old: wire.Task,
+    origin: ForkOf,
+    id_: str,
+    journal: Sequence[workflows.Entry],
+    limits: Limits,
+    now_ms: int,
 ) -> wire.ModifyRequest:
     """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` with its key.
 
@@ -162,9 +167,11 @@ def succession(
     )
     appends = _appends(id_, journal, 0, limits)
     is_complete = len(appends) == len(journal)
+    is_kept = old.queue.endswith(FINISHED_SUFFIX)
+    expires_ms = old.at if is_kept else now_ms + (old.keep_ms or DAY_MS)
+    # Whatever ``keep`` says, a retry of the request needs the original, and an incomplete fork its journal.
+    retire.at = max(expires_ms, now_ms + (WINDOW_MS if is_complete else DAY_MS))
     if not has_ended(old):
-        # Whatever ``keep`` says, a retry of the request needs the original, and an incomplete fork its journal.
-        retire.delay_ms = max(old.keep_ms or DAY_MS, WINDOW_MS if is_complete else DAY_MS)
         retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
     kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
     insert = wire.Insert(
