@@ -289,7 +289,15 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
     of a name lookup, with ``call_soon``, which does not wake it.
     """
 
+    _greenlet_id: int | None = None  # of the greenlet that runs the loop
+
+    def run_forever(self) -> None:
+        self._greenlet_id = threading.get_ident()  # gevent has patched it
+        super().run_forever()
+
     def call_soon(self, *args: Any, **options: Any) -> asyncio.Handle:  # type: ignore[override] # it takes the same
+        if threading.get_ident() == self._greenlet_id:  # the loop is awake
+            return super().call_soon(*args, **options)
         return self.call_soon_threadsafe(*args, **options)
 
 

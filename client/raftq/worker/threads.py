@@ -7,7 +7,7 @@ A thread is idle, seeking (about to check the queue), or running a call. It beco
 or woken, and after each call. While any thread is seeking, a new call needs no wake-up.
 
 The threads are daemon threads, unlike those of ``concurrent.futures``. So a handler that hangs cannot keep the process
-from end_reason after its task has been released.
+from exiting after its task has been released.
 """
 
 import asyncio
