@@ -22,7 +22,7 @@ from tests.chaos.networks.api import HTTP
 from tests.chaos.timeline import DESCRIPTORS, DISK, MEMORY, MIB, THREADS, usage
 from tests.soak.events import Events, LoadEnded, Started, Usage
 from tests.soak.traffic import TRANSIENT, Traffic
-from tests.soak.workers import Workers
+from tests.soak.workers import APP_OF, CONCURRENCY, Workers
 
 OBJECTS: Final = "Python objects (thousands)"
 HISTORY: Final = "job history on disk (MiB)"
@@ -110,6 +110,8 @@ class Trend(NamedTuple):
     def keeps_growing(self) -> bool:
         first, second, third = self.levels
         tolerance = max(_TOLERANCES[self.resource], _RELATIVE_TOLERANCE * first)
+        if self.resource == THREADS and self.process in APP_OF:
+            tolerance = CONCURRENCY  # its pool starts threads on demand, and keeps them
         return third - first > tolerance and min(second - first, third - second) > tolerance / 4
 
     def __str__(self) -> str:

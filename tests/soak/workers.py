@@ -18,6 +18,7 @@ from tests.soak.options import EVENTS
 from tests.support.processes.node import child_environment
 
 APP_OF: Final = {"worker-1": "/shop", "worker-2": "/shop", "worker-steady": "/steady"}
+CONCURRENCY: Final = 8  # of each worker
 _RESTARTED: Final = ("worker-1", "worker-2")
 _STOP_S: Final = 120.0  # for a drain of 20 s, on a busy machine
 
@@ -33,7 +34,7 @@ class Workers:
 
     def start(self, name: str) -> None:
         command = [sys.executable, "-m", "raftq.cli", "work", "tests.soak.worker", "--url", self._url,
-                   "--concurrency", "8", "--lease", f"{LEASE_S}s", "--claimant", name]  # fmt: skip
+                   "--concurrency", str(CONCURRENCY), "--lease", f"{LEASE_S}s", "--claimant", name]  # fmt: skip
         env = {"SOAK_APP": APP_OF[name], "RAFTQ_RELEASE": str(self.release),
                EVENTS_VARIABLE: str(self._folder / EVENTS)}  # fmt: skip
         with (self._folder / f"{name}.log").open("ab") as log:
