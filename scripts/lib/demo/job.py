@@ -75,20 +75,24 @@ async def run(
     clock = asyncio.get_running_loop().time
     async with AsyncClient(url) as client, asyncio.timeout(TIME_LIMIT_S):
         begin_s = clock()
-        await client.put_many(Insert(FILES, str(path)) for path in paths)
-        say(f"{len(paths)} files in {FILES}; {MAPPERS} mappers and {REDUCERS} reducers start")
+        say(f"{len(paths)} files go through {FILES}; a mapper and {REDUCERS} reducers start")
         with WorkerPool(url, log_dir) as pool:
-            mappers = [pool.start("mapper", f"mapper-{n + 1}") for n in range(MAPPERS)]
+            victim = pool.start("mapper", "mapper-1")
             for n in range(REDUCERS):
                 pool.start("reducer", f"reducer-{n + 1}")
             monitor = Monitor(client, pool, len(paths), say)
-            await monitor.until(lambda progress: progress.waiting <= len(paths) * 2 // 3)
-            abandoned = await kill_at_work(client, pool, mappers[0])
+            await monitor.insert(paths[: len(paths) // 10])
+            await monitor.until(lambda progress: not progress.waiting)
+            # Its waiting claim now gets a file that it cannot finish, however slow this process is.
+            victim.freeze()
+            await monitor.insert(paths[len(paths) // 10 :])
+            abandoned = await kill_at_work(client, pool, victim)
             say(
-                f"killed {mappers[0].name} (kill -9, process {mappers[0].pid}) with"
-                f" {len(abandoned)} claimed task: another worker gets it when its lease expires"
+                f"killed {victim.name} (kill -9, process {victim.pid}) with"
+                f" {len(abandoned)} claimed task: one of {MAPPERS} new mappers gets it when its lease expires"
             )
-            pool.start("mapper", f"mapper-{MAPPERS + 1}")
+            for n in range(MAPPERS):
+                pool.start("mapper", f"mapper-{n + 2}")
             if disturb is not None:
                 await monitor.until(lambda progress: progress.waiting <= len(paths) // 3)
                 await disturb()
@@ -104,7 +108,7 @@ async def run(
 
 
 class Monitor:
-    """Polls the queues, and reports progress."""
+    """Inserts files, polls the queues, and reports progress."""
 
     def __init__(
         self, client: AsyncClient, pool: WorkerPool, files: int, say: Callable[[str], None]
@@ -112,7 +116,13 @@ class Monitor:
         self._client = client
         self._pool = pool
         self._files = files
+        self._inserted = 0
         self._say = say
+
+    async def insert(self, paths: Sequence[Path]) -> None:
+        """Add files to the job."""
+        await self._client.put_many(Insert(FILES, str(path)) for path in paths)
+        self._inserted += len(paths)
 
     async def until(self, is_reached: Callable[[Progress], bool]) -> None:
         """Wait until the queues are as wanted; fails if a worker dies meanwhile."""
@@ -126,7 +136,7 @@ class Monitor:
         self._say(self._describe(progress))
 
     def _describe(self, progress: Progress) -> str:
-        counted = self._files - progress.waiting - progress.dead_lettered
+        counted = self._inserted - progress.waiting - progress.dead_lettered
         return (
             f"{counted:5} of {self._files} files counted, {progress.partials:3} partial results,"
             f" {progress.dead_lettered} in the dead-letter queue"
