@@ -9,7 +9,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified, TaskRow
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
-from tests.swarm.steps import require
+from tests.swarm.steps import is_finished, require
 
 
 def is_admitted(row: TaskRow) -> bool:
@@ -75,7 +75,7 @@ class AdmissionChecker:
         for task, old in self._before.items():
             if old.has_journal and task.id not in named:
                 require(task.pos != DELETED, "a replacement destroys a journal", old.row)
-                is_stopped = task.has_ended() and not old.row.queue.endswith("gc=0")
+                is_stopped = task.has_ended() and not is_finished(old.row)
                 is_replaced = OptionalFields(*task.traits.optional).reason_code == "replaced"
                 require(
                     not (old.goes_on and is_stopped and is_replaced),

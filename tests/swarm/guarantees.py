@@ -36,7 +36,7 @@ from tests.swarm.admission import AdmissionChecker, goes_on, is_admitted
 from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.mail import MailChecker
-from tests.swarm.steps import require
+from tests.swarm.steps import is_finished, require
 from tests.swarm.streams import StreamChecker
 from tests.swarm.task_logs import LogChecker
 
@@ -56,10 +56,6 @@ _PASS_THE_FENCE: Final = {
     op.SKIP_SERIALS,
 }
 _WAKE_UP_MS: Final = 10  # waiting claims hear of a rate token up to this much later
-
-
-def is_finished(row: TaskRow) -> bool:
-    return "gc=0" in row.queue  # also in the dead-letter queue of such a queue
 
 
 def _with_history(machine: Machine) -> set[str]:

@@ -5,6 +5,8 @@ Operations are the named tuples of ``core.operations``, with placeholders that `
 
 from typing import Any, NamedTuple
 
+from raftq_cluster.core.outcomes import TaskRow
+
 
 class Entry(NamedTuple):
     """Apply a log entry. With ``remote``, the replica treats it as a request that another node responds to."""
@@ -79,6 +81,10 @@ class ViolationError(Exception):
 def require(condition: object, check: str, *evidence: object) -> None:
     if not condition:
         raise ViolationError(check, *evidence)
+
+
+def is_finished(row: TaskRow) -> bool:
+    return "gc=0" in row.queue  # also in the dead-letter queue of such a queue
 
 
 def describe(value: Any) -> str:

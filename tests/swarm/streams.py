@@ -12,7 +12,7 @@ from raftq_cluster.core.outcomes import Claimed, Modified, Outcome, Refused, Tas
 from raftq_cluster.core.tables.queue import Task
 from tests.swarm.binding import HOLDER
 from tests.swarm.ceilings import CeilingDrawer
-from tests.swarm.steps import Entry, require
+from tests.swarm.steps import Entry, is_finished, require
 from tests.swarm.task_logs import read
 
 _KEEP_MS: Final = 300_000
@@ -112,12 +112,11 @@ class StreamChecker:
 
     def _check_removal(self, operation: Any, row: TaskRow) -> None:
         """Only a client that does not complete a task may remove its stream within five minutes of its end."""
-        has_ended = row.queue.endswith("gc=0")
         if operation is None or operation[0] == op.COLLECT:
-            is_old = "gc=0" in row.queue and row.modified + _KEEP_MS <= self._machine.now_ms
+            is_old = is_finished(row) and row.modified + _KEEP_MS <= self._machine.now_ms
             require(is_old or "/gc=1" in row.queue, "a stream is collected too early", row)
         elif operation[0] == op.MODIFY:
-            is_completed = _is_by_holder(op.Modify(*operation), row) and not has_ended
+            is_completed = _is_by_holder(op.Modify(*operation), row) and not is_finished(row)
             require(not is_completed, "a stream is deleted with the end of its job", row)
 
     def _check_key(self, operation: Any, task: Task, row: TaskRow) -> None:
