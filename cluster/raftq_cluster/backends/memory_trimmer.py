@@ -1,7 +1,8 @@
-"""Limit the free memory that the C library keeps, and return it to the system after many values were deleted.
+"""Limit the free memory that the C library keeps, and return it to the system.
 
 The C library's allocator keeps freed memory that lies between blocks in use. After a long queue has been emptied, that
-can be hundreds of MB. ``malloc_trim`` returns this memory, and takes about 0.15 ms for each MB.
+can be hundreds of MB. Backups, snapshot transfers and connections leave tens of MB.
+``malloc_trim`` returns this memory, and takes about 0.15 ms for each MB.
 """
 
 import asyncio
@@ -12,6 +13,8 @@ from typing import Final
 CHECK_INTERVAL_S: Final = 1.0
 # Trim when the stored values have shrunk by this many bytes from their peak. Trimming that much takes about 10 ms.
 MIN_FREED_BYTES: Final = 64 << 20
+# Otherwise trim once a minute. Not more often: each trim visits every free block, which took 65 ms for 55,000 blocks.
+_CHECKS_PER_TRIM: Final = 60
 _M_ARENA_MAX: Final = -8  # from glibc's malloc.h
 
 
@@ -34,7 +37,7 @@ def trim_memory() -> None:
 
 
 class MemoryTrimmer:
-    """Trims memory whenever the total size of the stored values has dropped by ``MIN_FREED_BYTES``.
+    """Trims memory each minute, and whenever the total size of the stored values has dropped by ``MIN_FREED_BYTES``.
 
     Args:
         value_bytes: returns the total size of the stored values.
@@ -47,6 +50,7 @@ class MemoryTrimmer:
         self._value_bytes = value_bytes
         self._trim = trim
         self._peak_bytes = 0  # the peak since the last trim
+        self._checks = 0  # since the last trim
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -58,11 +62,13 @@ class MemoryTrimmer:
             self._timer.cancel()
 
     def check(self) -> None:
-        """Trim memory if enough values have been deleted since the last trim."""
+        """Trim memory if enough values have been deleted, or a minute has passed, since the last trim."""
         stored_bytes = self._value_bytes()
         self._peak_bytes = max(self._peak_bytes, stored_bytes)
-        if self._peak_bytes - stored_bytes >= MIN_FREED_BYTES:
-            self._peak_bytes = stored_bytes
+        self._checks += 1
+        has_shrunk = self._peak_bytes - stored_bytes >= MIN_FREED_BYTES
+        if has_shrunk or self._checks >= _CHECKS_PER_TRIM:
+            self._peak_bytes, self._checks = stored_bytes, 0
             asyncio.get_running_loop().run_in_executor(None, self._trim)
 
     def _schedule_check(self) -> None:

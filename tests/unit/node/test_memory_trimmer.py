@@ -1,6 +1,7 @@
-"""Memory is returned to the system after a backlog is drained, and not while it grows."""
+"""Memory is returned to the system after a backlog is drained, and once a minute."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -21,6 +22,17 @@ async def test_memory_trimmer_trims_once_per_large_drop() -> None:
             while len(calls) < expected:
                 await asyncio.sleep(0)
         assert len(calls) == expected
+
+
+async def test_memory_trimmer_trims_each_minute_although_no_value_is_deleted() -> None:
+    """Backups, snapshot transfers and connections free memory too. In a soak run, a node kept 24 MiB after 5 minutes."""
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    trims = list[int]()
+    trimmer = MemoryTrimmer(lambda: 0, lambda: trims.append(second))
+    for second in range(1, 151):  # noqa: B007 - the callback reads it
+        trimmer.check()
+        await asyncio.to_thread(int)  # the only thread has then run any trim
+    assert trims == [60, 120]
 
 
 async def test_trim_memory_runs_on_this_libc() -> None:
