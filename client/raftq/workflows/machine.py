@@ -13,6 +13,7 @@ could succeed while the body believes that there is nothing to refund.
 """
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from copy import deepcopy
@@ -101,6 +102,7 @@ class Command(OrderedFuture):
     is_placeholder = False  # whether a timer exists only during replay
     cancelled_at = 0  # as ``asked_at``
     task: asyncio.Task[Any] | None = None  # that has begun a timeout of asyncio
+    handling: BaseException | None = None  # the error that this task was handling then
     undo: Callable[[Any], "Command"] | None = None
     undoing: "Command | None" = None  # its compensation, once that was asked for
 
@@ -434,12 +436,15 @@ class Machine:
     def _timeout_behind(self, error: TimeoutError) -> Command | None:
         """Return the timer of the ``asyncio.timeout`` or ``wait_for`` that has raised an error, if one has.
 
-        Other timers can fire during the cleanup, so only the tasks that have ended with this error count.
+        Other timers can fire during the cleanup, so only the tasks that have ended with this error count, and only
+        the timeouts that they have begun before it.
         """
-        if not isinstance(error.__context__, asyncio.CancelledError):
+        expiry = error.__context__
+        if not isinstance(expiry, asyncio.CancelledError):
             return None
         for task, timer in self._timeouts[::-1]:
-            if task is self._main or _has_raised(task, error):
+            is_cleanup = _is_caused_by(timer.handling, expiry)
+            if not is_cleanup and (task is self._main or _has_raised(task, error)):
                 return timer
         return None
 
@@ -547,7 +552,7 @@ class Machine:
         """Ask for a timer. The timeout of a wait has a ``purpose``."""
         timer = Command(self, Row("timer", "", at_ms, purpose))
         if purpose == wire.ASYNCIO_TIMEOUT:
-            timer.task = asyncio.current_task(self.loop)
+            timer.task, timer.handling = asyncio.current_task(self.loop), sys.exception()
         return timer
 
     def placeholder(self, purpose: str) -> Command:
@@ -809,8 +814,11 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 def _has_raised(task: asyncio.Task[Any], error: BaseException) -> bool:
-    last = task.exception() if task.done() and not task.cancelled() else None
-    return last is not None and any(cause is error for cause in _with_causes(last))
+    return task.done() and not task.cancelled() and _is_caused_by(task.exception(), error)
+
+
+def _is_caused_by(error: BaseException | None, cause: BaseException) -> bool:
+    return error is not None and any(it is cause for it in _with_causes(error))
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:

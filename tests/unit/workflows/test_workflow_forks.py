@@ -446,9 +446,14 @@ def test_fork_repeats_the_wait_that_has_timed_out_although_other_timers_fired_la
             try:
                 async with asyncio.timeout(60 if wait == "timeout" else None):
                     receive = flow.receive("go", timeout=60 if wait == "receive" else None)
-                    await (asyncio.wait_for(receive, 60) if wait == "wait_for" else receive)
+                    try:
+                        await (asyncio.wait_for(receive, 60) if wait == "wait_for" else receive)
+                    except asyncio.CancelledError:
+                        await time_out(3)  # before the cancellation becomes a TimeoutError
+                        raise
             except TimeoutError:
                 await asyncio.gather(time_out(5), flow.sleep(10))
+                await time_out(2)  # in the task that fails
                 raise
 
         await time_out(1)
