@@ -144,7 +144,8 @@ def test_decode_rejects_invalid_msgpack(body: bytes) -> None:
 
 @pytest.mark.parametrize("fmt", FORMATS)
 def test_decode_rejects_unbounded_nesting(fmt: Format) -> None:
-    value = b"[" * 50_000 + b"]" * 50_000 if fmt == "json" else b"\x91" * 50_000 + b"\x01"
+    depth = 1_000_000  # Python 3.15 limits C recursion by the stack's size: 8 MiB hold over 100,000 levels
+    value = b"[" * depth + b"]" * depth if fmt == "json" else b"\x91" * depth + b"\x01"
     if fmt == "json":
         body = b'{"inserts":[{"queue":"/a","value":' + value + b"}]}"
     else:
