@@ -104,7 +104,8 @@ class MailChecker:
         self.cancelled_by_mail = [task.id for task in cancelled]
         self._check_signals(modify, outcome.posted if is_modified else (), mail)
         self._check_outcomes(modify, by_id, mail)
-        self._check_seen(modify, by_id, cancelled)
+        woken = {task for task, record in mail if record.type == OUTCOME}
+        self._check_seen(modify, by_id, cancelled, woken)
         self._check_sleeps()
         self._check_live_workflows(modify, cancelled, mail)
 
@@ -190,11 +191,14 @@ class MailChecker:
 
     # --- suspensions -----------------------------------------------------------------------------
 
-    def _check_seen(self, modify: op.Modify, by_id: dict[str, Task], cancelled: list[Task]) -> None:
+    def _check_seen(
+        self, modify: op.Modify, by_id: dict[str, Task], cancelled: list[Task], woken: set[Task]
+    ) -> None:
         written: list[tuple[str, Any]] = [
             (one[0], op.ChangeOptions(*one[-1])) for one in modify.changes
         ]
         written += [(one[0], op.DeleteOptions(*one[-1])) for one in modify.deletes]
+        timed = {it.id for it in starmap(op.Change, modify.changes) if it.arrival != op.KEEP}
         for id_, options in written:
             task = by_id[id_]
             if task in cancelled:
@@ -204,7 +208,9 @@ class MailChecker:
                 seen = start if options.seen is None else options.seen
                 self._sleeps[task] = _Sleep(self._before[task].row.queue, task.at, seen)
             else:
-                if getattr(options, "after", ()):  # even if the task ends up with its old time
+                # A child's end in the same modification wakes the task first, and the change then delays it.
+                is_delayed_again = task in woken and id_ in timed
+                if is_delayed_again or getattr(options, "after", ()):  # even with its old time
                     self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
                 require(is_read, "a write ignores unread mail", options, self._before[task])
