@@ -143,10 +143,6 @@ class OperatedRun(Run):
             await self.clock.sleep(0.2)
             after = await self._read(report.id)
             has_run = len(after.steps) > len(report.steps) or not self._is_code_compatible
-            # A concurrent task had failed too. Only the replay after a requeue reveals its error.
-            has_run |= bool(after.requeue_refusal) and any(
-                it.purpose == "signal" and it.state == "done" for it in report.steps
-            )
             assert has_run or report.state not in _ENDED, f"a requeue has run nothing: {after}"
             return True
         assert report.state not in _ENDED or "raftq fork" in refusal, refusal

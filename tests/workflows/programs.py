@@ -43,7 +43,8 @@ class Program(NamedTuple):
 
     def is_plain(self) -> bool:
         """Return whether plain asyncio can run it with only one outcome. Equal durations may end in any order."""
-        durations = [n.seconds for n in self.root.walk() if not n.parts]
+        timed = (n for n in self.root.walk() if not n.parts or n.kind in ("wait_for", "timeout"))
+        durations = [n.seconds for n in timed]
         if len(set(durations)) < len(durations):
             return False
         is_cancelled = any(what == "cancel" for _, what in self.mail)

@@ -25,7 +25,7 @@ def _quiet(caplog):
     caplog.set_level(logging.CRITICAL, "raftq")
 
 
-@pytest.mark.parametrize("seed", [*range(30), 100_875, 122_513])
+@pytest.mark.parametrize("seed", [*range(30), 100_875, 122_513, 701_244])
 def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
     properties.check_uninterrupted(seed)
 
@@ -40,7 +40,7 @@ def test_fork_of_random_workflow_keeps_earlier_results(seed):
     properties.check_fork(seed)
 
 
-@pytest.mark.parametrize("seed", [*range(20), 204_083])
+@pytest.mark.parametrize("seed", [*range(20), 204_083, 701_566])
 def test_operator_of_random_workflow_repeats_and_skips_no_effect(seed):
     operators.check_operator(seed)
 

@@ -184,7 +184,7 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
     """Return when a timeout would cancel the steps that a requeue repeats, in the cluster's milliseconds, if one would.
 
     That is the workflow's own timeout, or that of a ``receive`` or an ``asyncio.timeout`` that was running when a step
-    failed. The failure has cancelled its timer, but a requeue takes the failure back.
+    failed. The failure has cancelled its timer or hidden its error, but a requeue takes the failure back.
     """
     rows = rows_of(entries)
     times = [row.arguments for row in rows if wire.is_timeout(row)][-1:]
@@ -194,12 +194,12 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
         if isinstance(event, wire.Redo)
         for n in event.numbers
     }
-    closed = {event.number for event in _events_of(entries) if isinstance(event, wire.Done)}
-    cancelled, has_step_failed = set[int](), False
+    closed, cancelled, has_step_failed = set[int](), set[int](), False
     for entry in entries:
-        has_step_failed |= any(
-            isinstance(it, _FAILURES) and it.number in redone for it in entry.events
-        )
+        for event in entry.events:
+            has_step_failed |= isinstance(event, _FAILURES) and event.number in redone
+            if isinstance(event, wire.Done) and not has_step_failed:
+                closed.add(event.number)
         # Each failure records the cancellation again, so an earlier record of it was taken back too.
         if has_step_failed:
             cancelled.difference_update(entry.cancelled)

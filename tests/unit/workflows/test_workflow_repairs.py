@@ -132,6 +132,34 @@ def test_requeue_is_refused_after_the_timeout_of_a_concurrent_receive(app, jobs,
     assert (run(jobs, fork).status().state, shop.names) == ("finished", ["ship", "ship"])
 
 
+def test_requeue_is_refused_after_a_concurrent_timeout_that_the_failure_has_hidden(app, jobs, shop):
+    async def pack(flow) -> None:
+        cleanup = flow.sleep("2m")
+        async with asyncio.timeout(60):
+            try:
+                await flow.receive("packed")
+            except asyncio.CancelledError:
+                await cleanup  # the timeout passes meanwhile
+                raise
+
+    @app.workflow(attempts=1)
+    async def order(flow) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(pack(flow))
+            await flow.step(shop.call, "ship")
+
+    shop.broken = {"ship"}
+    handle = run(jobs, order.enqueue())
+    jobs.advance("3m")
+    assert handle.read().state == "failed"
+    with pytest.raises(raftq.InvalidRequest, match=f"timeout.* raftq fork {handle.id}"):
+        handle.requeue()
+    shop.broken = set()
+    fork = run(jobs, handle.fork())
+    fork.send("packed")
+    assert (run(jobs, fork).status().state, shop.names) == ("finished", ["ship", "ship"])
+
+
 def test_cancellation_that_meets_the_failure_of_an_undo_does_not_skip_it(app, jobs, shop):
     def undo(name: str) -> None:
         if shop.broken:
