@@ -40,7 +40,7 @@ def test_fork_of_random_workflow_keeps_earlier_results(seed):
     properties.check_fork(seed)
 
 
-@pytest.mark.parametrize("seed", [*range(20), 204_083, 701_566])
+@pytest.mark.parametrize("seed", [*range(20), 204_083, 205_949, 701_566])
 def test_operator_of_random_workflow_repeats_and_skips_no_effect(seed):
     operators.check_operator(seed)
 

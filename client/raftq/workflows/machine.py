@@ -182,6 +182,7 @@ class Machine:
         self._last_recorded: Command | None = None
         self._last_timer: Command | None = None  # that has fired
         self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # of asyncio, that have fired
+        self._body_error: BaseException | None = None  # which that of an undo may replace
         self._commands_before_cancel = 0
         self._init_signals()
 
@@ -415,6 +416,8 @@ class Machine:
             needs_fork = bool(children) or cause not in failed or is_cancelled
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
+        if undo is not None and self._body_error is not None:  # a fork must not reuse that failure
+            cause = self._cause_of(self._body_error) or undo
         redo = wire.Redo(
             [] if needs_fork else [command.number for command in failed],
             headline(error)[:300],
@@ -603,6 +606,7 @@ class Machine:
             if self.loop.is_closed():
                 raise
             self.outcome = self._outcome_of(only_error(error))
+            self._body_error = self.outcome.value if self._has_failed() else None
         has_succeeded = self.outcome.state in ("finished", "restarted")
         await self._drain(has_succeeded)
         try:

@@ -160,6 +160,24 @@ def test_requeue_is_refused_after_a_concurrent_timeout_that_the_failure_has_hidd
     assert (run(jobs, fork).status().state, shop.names) == ("finished", ["ship", "ship"])
 
 
+def test_fork_after_a_failed_undo_and_a_cancellation_repeats_the_failed_step(app, jobs, shop):
+    @app.workflow(attempts=1)
+    async def order(flow) -> None:
+        try:
+            await flow.step(shop.call, "ship")
+        except OSError:
+            await flow.options(undo=shop.undo).step(shop.call, "store")
+            raise
+
+    shop.broken = {"ship", "undo store"}
+    handle = run(jobs, order.enqueue())
+    shop.broken = set()
+    handle.cancel()
+    assert run(jobs, handle).status().state == "cancelled"
+    assert run(jobs, handle.fork()).status().state == "finished"
+    assert shop.names == ["ship", "store", "undo store", "undo store", "ship"]
+
+
 def test_cancellation_that_meets_the_failure_of_an_undo_does_not_skip_it(app, jobs, shop):
     def undo(name: str) -> None:
         if shop.broken:
