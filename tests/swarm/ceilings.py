@@ -6,9 +6,11 @@ from random import Random
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import optional_bytes
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import STORE_FULL, Modified, Outcome, Refused
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.request_header import Ceilings, PrefixCap, StoreLimit
 from tests.swarm.steps import require
 
@@ -70,6 +72,20 @@ class _Checker:
         self._modify = modify
         self._bytes, self._tasks = _bytes_by_prefix(machine), _tasks_by_prefix(machine)
         self._mail = _mail_count(machine)
+        changes = starmap(op.Change, modify.changes)
+        cancels = [it.id for it in changes if op.ChangeOptions(*it.options).cancel]
+        self._cancelled = [machine.tasks[id_].row() for id_ in cancels if id_ in machine.tasks]
+
+    def _credit_returns(self) -> None:
+        """A cancellation needs no space, even if a workflow returns for its undos from another prefix."""
+        for old in self._cancelled:
+            task, logs = self._machine.tasks.get(old.id), self._machine.logs_of(old.id)
+            home = prefix_of(old.origin)
+            is_back = task is not None and task.queue.name == old.origin
+            if is_back and home != prefix_of(old.queue) and logs.has_unread_cancel():
+                own_bytes = len(old.value) + len(old.err) + optional_bytes(old.optional)
+                self._bytes[home] += TASK_BYTES + own_bytes + logs.size_bytes
+                self._tasks[home] += 1
 
     def check(self, outcome: Any) -> None:
         modify, ceilings = self._modify, Ceilings(*op.header_of(self._modify).ceilings)
@@ -78,6 +94,8 @@ class _Checker:
             require(not (lacks_space and _only_ends(modify)), "ending a task needs space", modify)
             return
         assert isinstance(outcome, Modified)
+        store_bytes = self._bytes.total()
+        self._credit_returns()
         posts = sum(posted.accepted for posted in outcome.posted)
         free_bytes = _MAX_OWN_MAIL_BYTES * (
             (_mail_count(self._machine) - self._mail).total() - posts
@@ -94,7 +112,7 @@ class _Checker:
                 require(fits, "a prefix exceeds its cap", modify)
             if max_tasks is not None and tasks[prefix] > self._tasks[prefix]:
                 require(tasks[prefix] <= factor * max_tasks, "a prefix has too many tasks", modify)
-        if sizes.total() > self._bytes.total() + free_bytes:
+        if sizes.total() > store_bytes + free_bytes:
             for limit in starmap(StoreLimit, ceilings.limits):
                 if is_new or limit.limits_errors:
                     ceiling = limit.full_at + limit.headroom // (8 if is_new else 1)

@@ -17,6 +17,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.log_records import CANCEL, LogRecord
+from raftq_cluster.core.request_header import Ceilings, PrefixCap
 
 DONE, FAILED = QUEUE + "/done/gc=0", QUEUE + "/err"
 FOR_HOLDER = op.Header(by="ann")
@@ -127,6 +128,12 @@ def test_cancel_posts_no_second_record_until_the_first_is_trimmed(table):
 def test_cancel_returns_workflow_from_the_dead_letter_queue(table, queue):
     (row,) = table.accepted(changing(dead_lettered(table, queue), cancel="why")).changed
     assert (row.queue, row.err, row.origin, table.state()) == (QUEUE, "", "", "ready")
+
+
+def test_cancel_returns_workflow_to_a_prefix_that_is_over_its_cap(table):
+    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", 0, 0)]))
+    cancel = changing(dead_lettered(table, "/other/failures"), cancel="why")
+    assert table.accepted(cancel, header=header).changed[0].queue == QUEUE
 
 
 def test_cancel_refuses_to_return_workflow_to_a_prefix_that_has_moved(table):
