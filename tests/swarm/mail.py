@@ -210,7 +210,7 @@ class MailChecker:
             else:
                 # A child's end in the same modification wakes the task first, and the change then delays it.
                 is_delayed_again = task in woken and id_ in timed
-                if is_delayed_again or getattr(options, "after", ()):  # even with its old time
+                if getattr(options, "after", ()) or is_delayed_again:  # even with its old time
                     self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
                 require(is_read, "a write ignores unread mail", options, self._before[task])
