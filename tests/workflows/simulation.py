@@ -189,7 +189,8 @@ class Run:
         self._connections: list[_Connection] = []
         self._runners = defaultdict[str, list[runner.Runner]](list)  # by task id
         self._inbox_ends: dict[str, int] = {}  # that the runners were told of
-        self._cancelled: set[str] = set()  # the jobs whose workers were told
+        # The workers that were told, with their jobs. One that has lost its lease may run the same job as another.
+        self._cancelled: set[tuple[_Connection, str]] = set()
         self._takeovers: list[asyncio.Task[None]] = []
         is_cached = (
             len(repr(program)) + position
@@ -231,8 +232,9 @@ class Run:
         for connection in [it for it in self._connections if not it.is_dead]:
             for lease in [run.lease for run in connection.worker.active_runs]:
                 task = machine.tasks.get(lease.task.id) if lease.on_task_changed else None
-                if task is not None and task.is_cancelled() and task.id not in self._cancelled:
-                    self._cancelled.add(task.id)
+                holder = connection, lease.task.id
+                if task is not None and task.is_cancelled() and holder not in self._cancelled:
+                    self._cancelled.add(holder)
                     await connection.worker.services.leases.read_again([lease])
 
     def forget_announcements(self, restored: Machine) -> None:
