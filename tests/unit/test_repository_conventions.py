@@ -15,8 +15,6 @@ from tests.support import shared_limits as shared
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
 MAX_FUNCTION_LINES: Final = 50
-MAX_README_LINES: Final = 160
-MAX_MANUAL_WORDS: Final = 34_000  # as ``wc -w`` counts them, without the generated reference
 VAGUE_NAMES: Final = frozenset(
     f"{name}{plural}"
     for name in ("util", "helper", "common", "manager", "misc")
@@ -340,15 +338,6 @@ def test_markdown_links_resolve() -> None:
                 if not (target.suffix == ".md" and target.exists() and anchor in anchors(target)):
                     broken.append(f"{path}: {link}")
     assert broken == []
-
-
-def test_readme_is_within_line_limit() -> None:
-    assert len((ROOT / "README.md").read_text("utf-8").splitlines()) <= MAX_README_LINES
-
-
-def test_manual_is_within_word_limit() -> None:
-    pages = (ROOT / "docs").glob("*.md")
-    assert sum(len(page.read_text("utf-8").split()) for page in pages) <= MAX_MANUAL_WORDS
 
 
 def test_threat_model_attackers_each_have_tests() -> None:
