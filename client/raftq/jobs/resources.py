@@ -1,4 +1,7 @@
-"""Resources that the jobs in a worker process share, such as a connection: opened on first use, closed at exit."""
+"""Resources that the jobs in a worker process share, such as a connection: opened on first use, closed at exit.
+
+Each has an empty context of its own. Otherwise a pool's background tasks would log and trace as the job that opened it.
+"""
 
 import asyncio
 import atexit
@@ -6,6 +9,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import Context
 from typing import Any, Generic, TypeVar
 
 from raftq.errors import MisuseError
@@ -20,23 +24,22 @@ class Resource(Generic[T]):
         self._open = contextmanager(function)
         self._lock = threading.Lock()
         # By process id, because a forked child must neither use nor close the connection of its parent.
-        self._opened: dict[int, tuple[T, ExitStack]] = {}
+        self._opened: dict[int, tuple[T, ExitStack, Context]] = {}
 
     def __call__(self) -> T:
         """Return the resource, and open it on the first call."""
         pid = os.getpid()
         with self._lock:
             if pid not in self._opened:
-                stack = ExitStack()
-                self._opened[pid] = (stack.enter_context(self._open()), stack)
+                stack, context = ExitStack(), Context()
+                self._opened[pid] = (context.run(stack.enter_context, self._open()), stack, context)
                 atexit.register(self._close)
-            resource, _ = self._opened[pid]
-            return resource
+            return self._opened[pid][0]
 
     def _close(self) -> None:
         if opened := self._opened.get(os.getpid()):
-            _, stack = opened
-            stack.close()
+            _, stack, context = opened
+            context.run(stack.close)
 
 
 class AsyncResource(Generic[T]):
@@ -67,7 +70,9 @@ class AsyncResource(Generic[T]):
         opened = self._opened.get(loop)
         if opened is None:
             opened = self._opened[loop] = loop.create_future()
-            holder = loop.create_task(self._hold(opened), name=f"resource {self._name}")
+            holder = loop.create_task(
+                self._hold(opened), name=f"resource {self._name}", context=Context()
+            )
             self._holders.add(holder)
             holder.add_done_callback(self._holders.discard)
         return await asyncio.shield(opened)  # cancelling a job must not cancel the opening

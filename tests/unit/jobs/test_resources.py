@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextvars import ContextVar
 
 import pytest
 
@@ -72,3 +73,25 @@ def test_resource_is_not_closed_by_forked_child(
     assert closed == []
     exit_hooks[0]()
     assert closed == ["connection"]
+
+
+def test_resource_opens_without_the_context_of_its_first_job() -> None:
+    shop, variable = App("/shop"), ContextVar("request", default="none")
+
+    @shop.resource
+    def connection() -> Iterator[str]:
+        yield variable.get()
+
+    @shop.resource
+    async def session() -> AsyncIterator[str]:
+        yield variable.get()
+
+    @shop.job(keep="1h")
+    async def flush() -> list[str]:
+        variable.set("first")
+        return [connection(), await session()]
+
+    with InMemoryApp(shop) as jobs:
+        job = flush.enqueue()
+        jobs.advance()
+        assert job.result() == ["none", "none"]
