@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Final
 
 import raftq
-from tests.workflows import incidents, operators, properties, streams
+from tests.workflows import incidents, operators, properties, residency, streams
 
 CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "uninterrupted": properties.check_uninterrupted,
+    "residency": residency.check_residency,
     "requeue": properties.check_requeue,
     "fork": properties.check_fork,
     "operator": operators.check_operator,

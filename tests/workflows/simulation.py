@@ -170,6 +170,7 @@ class Run:
         world: World | None = None,
         key: str = "",
         deploys: Deploys | None = None,
+        is_cached: bool | None = None,
     ) -> None:
         self.world, self._key = world or World(program), key
         first_app = partial(app_of, program) if deploys is None else deploys.first_app
@@ -192,15 +193,12 @@ class Run:
         # The workers that were told, with their jobs. One that has lost its lease may run the same job as another.
         self._cancelled: set[tuple[_Connection, str]] = set()
         self._takeovers: list[asyncio.Task[None]] = []
-        is_cached = (
-            len(repr(program)) + position
-        ) % 2  # half of the runs cache even short workflows
+        if is_cached is None:  # half of the runs cache even short workflows
+            is_cached = (len(repr(program)) + position) % 2 == 1
         with (
             mock.patch.object(definition, "Runner", self._new_runner),
             mock.patch.object(runner, "POLL_S", MAX_S),
-            mock.patch.object(
-                replay_cache, "MIN_EVENTS", 1 if is_cached else replay_cache.MIN_EVENTS
-            ),
+            mock.patch.object(replay_cache, "MIN_EVENTS", 1 if is_cached else wire.MAX_ENTRIES),
             mock.patch.object(worker, "PROBE_INTERVAL_S", MAX_S),
         ):
             _simulate(self._main())

@@ -8,7 +8,7 @@ import pytest
 from raftq.wire import forks
 from raftq.workflows import compatibility
 from tests.support.mutation import mutate
-from tests.workflows import incidents, operators, properties, streams
+from tests.workflows import incidents, operators, properties, residency, streams
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
@@ -28,6 +28,11 @@ def _quiet(caplog):
 @pytest.mark.parametrize("seed", [*range(30), 100_875, 122_513, 701_244])
 def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
     properties.check_uninterrupted(seed)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_random_workflow_has_same_effects_in_memory_and_replayed(seed):
+    residency.check_residency(seed)
 
 
 @pytest.mark.parametrize("seed", range(25, 45))

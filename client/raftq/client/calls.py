@@ -20,6 +20,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import ContextVar
 from itertools import count
 from typing import Any, Final, Literal, TypeVar
 
@@ -65,6 +66,17 @@ _MAX_RELEASE_CHARS: Final = 24
 _INVALID_CHARS: Final = re.compile(r"[^A-Za-z0-9._-]")
 
 Name = TypeVar("Name", bound=str)
+
+in_workflow_body: Final = ContextVar("raftq_in_workflow_body", default=False)
+
+
+def refuse_workflow_body() -> None:
+    """Raise MisuseError if the caller is the body of a workflow. Call this before anything is sent or handed off."""
+    if in_workflow_body.get():
+        raise MisuseError(
+            "the body of a workflow cannot call the cluster directly, because each replay would repeat that:"
+            ' write flow.enqueue(…) or flow.child(…), or make the call in a step, as in flow.step(handle.send, "paid")'
+        )
 
 
 class Calls:
@@ -243,6 +255,7 @@ class Calls:
         Raises:
             MisuseError: the client is closed, or belongs to another process or event loop.
         """
+        refuse_workflow_body()
         if self._misuse_reason:
             raise MisuseError(self._misuse_reason)
         loop = clients_loop()

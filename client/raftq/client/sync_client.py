@@ -17,6 +17,7 @@ from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from raftq.client.async_client import TIMEOUT_S, AsyncClient
+from raftq.client.calls import refuse_workflow_body
 from raftq.errors import MisuseError
 from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.api import Transport
@@ -133,6 +134,7 @@ class Client:
         The coroutine can make several calls concurrently. If the waiting thread is
         interrupted, the coroutine is cancelled.
         """
+        refuse_workflow_body()
         return self._run_in_loop(start(self._client))
 
     def _call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
@@ -163,6 +165,7 @@ class Client:
 
     async def _arun(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         """Like :meth:`_run`, but await the result, so that your own event loop is not blocked."""
+        refuse_workflow_body()  # whose loop could not get the error from another thread
         return await asyncio.wrap_future(self._submit(start(self._client)))
 
     async def _acall(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:

@@ -5,6 +5,7 @@ from typing import Any, ClassVar, Final, ParamSpec, TypeVar
 
 import msgspec
 
+from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.definition import active_run
@@ -168,6 +169,8 @@ def current_job() -> CurrentJob:
         MisuseError: this function was not called by a job.
     """
     run = active_run.get()
+    if in_workflow_body.get():
+        raise MisuseError("a workflow has no current_job(): use its first argument, the flow")
     if run is None:
         raise MisuseError("no job is running: current_job() is for functions that a worker runs")
     job: CurrentJob = run.current_job()

@@ -60,6 +60,12 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
     if not isinstance(queue, str) or document.get(JOB) not in ended:
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
+    header = decode_header(ended[document[JOB]])
+    if owner is not None and owner.config.is_external:  # no deploy would repair its wrong result
+        try:
+            owner.arguments.decode_result(header.result, header.result_zones)
+        except TypeError as error:
+            raise Reject(f"the job {document[JOB]} has a wrong {error}; requeue it first") from None
     if owner is None:  # the job belongs to another app
         # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
         # ``type``, because importing ``JobFunction`` would be a cycle.
@@ -67,7 +73,6 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
         function_class: Any = type(function)
         owner = function_class(function.app, function.function, queue, config)
     (result_type,) = get_args(type_) or (Any,)
-    header = decode_header(ended[document[JOB]])
     outcome = read_result(header.result, result_type, header.result_zones)
     return EndedJob(owner, document[JOB], outcome)
 

@@ -24,6 +24,7 @@ from typing import (
     TypeVar,
 )
 
+from raftq.client.calls import refuse_workflow_body
 from raftq.client.sync_client import acall_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
@@ -224,6 +225,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def _dispatch(self, job: Job[Any], insert: Insert, *, is_async: bool) -> object:
         """Defer the job, insert it in a transaction, or send it. The result may need to be awaited."""
+        refuse_workflow_body()
         app = self.app
         in_transaction = self._options.get("connection") is not None
         if not in_transaction and _try_defer(job, insert):

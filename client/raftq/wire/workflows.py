@@ -61,7 +61,7 @@ class ChildResult(Struct, omit_defaults=True):
     can_resume: bool = False
     """Whether the child is a workflow that a requeue of its parent can continue."""
     began: int = 0
-    """When a worker began the job's last attempt, or the workflow's body; 0 if unknown."""
+    """When a worker began the job's last attempt, or the workflow's body; 0 if no Python worker has run it."""
 
 
 def failed_child_refusal(id_: str, parent: str) -> str:
@@ -272,6 +272,8 @@ class Entry(Struct, omit_defaults=True):
     """True if a signal in ``read`` went to a receive that the body has not waited for; False once it has."""
     is_partial: bool = False
     """Whether the body has asked for further commands, which a later entry records."""
+    is_deadlocked: bool = False
+    """Whether no event could wake the body. Other code may then continue here in any way."""
     retired: list[str] = field(default_factory=list)
     """Those of ``patches`` that come from ``flow.retire_patch``. Code need not know them."""
     awaited: list[str] = field(default_factory=list)
@@ -291,9 +293,9 @@ class Entry(Struct, omit_defaults=True):
 
 
 class StuckReason(Struct):
-    """Why a workflow cannot continue: no worker's code matches its journal, or its children are refused."""
+    """Why a workflow cannot continue: no worker's code matches its journal, its children are refused, or a deadlock."""
 
-    code: Literal["code_changed", "children_refused"]
+    code: Literal["code_changed", "children_refused", "deadlocked"]
     text: str
     since: int
 

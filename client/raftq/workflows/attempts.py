@@ -223,8 +223,9 @@ class Attempt:
             result = await (self._call_async() if self._step.is_async else self._call_in_thread())
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event
             return self._event_for(only_error(error) or error)
-        if self._step.check_arguments is not None:
-            self._step.check_arguments()
+        finally:
+            if self._step.check_arguments is not None:
+                self._step.check_arguments()
         try:
             encoded, zones = self._step.codec.encode_result(result)
             return wire.Done(command.number, to_raw(encoded), zones or None)

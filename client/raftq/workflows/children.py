@@ -4,7 +4,6 @@ A failed child has ended, and never runs again. A requeue of its parent *resumes
 with a copy of its journal, whose last entry says what to repeat. So the steps of the child keep their idempotency keys.
 """
 
-from collections.abc import Container
 from dataclasses import replace
 from secrets import token_hex
 
@@ -18,7 +17,7 @@ from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
 from raftq.wire.task_logs import LogRecord
 from raftq.workflows.flow import ChildCall
-from raftq.workflows.machine import Command
+from raftq.workflows.machine import Command, Machine
 from raftq.workflows.values import to_raw
 
 
@@ -39,15 +38,14 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
     )
 
 
-async def key_takeover(
-    client: AsyncClient, insert: Insert, predecessors: Container[str]
-) -> Change | None:
-    """Return the change that lets a fork take the key of ``insert`` from the kept child of a predecessor, if one has it.
+async def key_takeover(client: AsyncClient, insert: Insert, machine: Machine) -> Change | None:
+    """Return the change that takes the key of ``insert`` from a kept child: a predecessor's, or one with a wrong result.
 
     It frees the key only if that task still has it, whereas the rule "replace" could hit a newer task.
     """
     for old in await client.tasks(insert.queue, key=insert.key) if insert.key else ():
-        if old.parent in predecessors and old.queue == job_state.done_queue(insert.queue):
+        is_obsolete = old.parent in machine.predecessors or old.id in machine.failed_children()
+        if is_obsolete and old.queue == job_state.done_queue(insert.queue):
             return old.change(queue=old.queue, at=old.at)
     return None
 
@@ -58,8 +56,13 @@ async def cancel(client: AsyncClient, command: Command) -> None:
     await call.function.job(id=command.row.child).cancel_with(client)
 
 
-def event_of(outcome: LogRecord, number: int) -> wire.Event:
-    """Return the event for the outcome of the child of a command. Any program may have written its value."""
+def event_of(outcome: LogRecord, command: Command) -> wire.Event:
+    """Return the event for the outcome of the child of a command. Any program may have written its value.
+
+    The app's own workers check a result against its type hint. If it does not match here, one of the two has other
+    code, so the workflow must wait instead of compensating.
+    """
+    number, function = command.number, command.action.function
     has_failed = outcome.reason_code in job_state.FAILURE_CODES
     if outcome.reason_code and not has_failed:
         return wire.Stopped(number)
@@ -71,10 +74,16 @@ def event_of(outcome: LogRecord, number: int) -> wire.Event:
             error = result.error or store_error(RuntimeError(outcome.text))
             return wire.Failed(number, error, result.can_resume, ran)
         if result.omitted:
-            raise TooLarge(result.omitted)
-        return wire.Done(number, to_raw(result.value), result.zones, ran)
+            return wire.Failed(number, store_error(TooLarge(result.omitted)))
+        done = wire.Done(number, to_raw(result.value), result.zones, ran)
+        if function.config.is_external or not result.began:
+            function.arguments.decode_result(msgspec.json.decode(done.result), done.zones)
     except RaftqError as refusal:
-        return wire.Failed(number, store_error(refusal))
+        problem: Exception = refusal
     except (msgspec.MsgspecError, RecursionError) as reason:
-        invalid = InvalidRequest(f"the result of {outcome.id} is invalid: {reason}")
-        return wire.Failed(number, store_error(invalid))
+        problem = InvalidRequest(f"the result of {outcome.id} is invalid: {reason}")
+    except Exception as reason:  # noqa: BLE001 - the checks of a type can raise anything
+        problem = TypeError(f"the child's result does not match its type hint: {reason}")
+    else:
+        return done
+    return wire.Failed(number, store_error(problem))

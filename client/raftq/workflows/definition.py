@@ -2,18 +2,20 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 import msgspec
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.calls import in_workflow_body
 from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.config import JobConfig
-from raftq.jobs.definition import JobApp, active_run, inline_runner
+from raftq.jobs.definition import JobApp, inline_runner
 from raftq.jobs.dependencies import is_job, referred_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware
@@ -23,6 +25,7 @@ from raftq.model.history import WorkflowPage
 from raftq.model.tasks import Insert, Task
 from raftq.wire import workflows as wire
 from raftq.wire.workflow_api import WorkflowState
+from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context, is_async_function
 from raftq.worker.signatures import annotations_of, signature_of
 from raftq.worker.worker import Worker
@@ -38,19 +41,6 @@ from raftq.workflows.values import to_raw
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
-
-
-class _InBody:
-    """Stands for the active run in a body, where a job's calls would be repeated at each replay."""
-
-    def state(self) -> NoReturn:
-        raise MisuseError(
-            "the body of a workflow cannot enqueue or wait directly, because each replay would repeat that:"
-            " write flow.enqueue(…) or flow.child(…)"
-        )
-
-    def current_job(self) -> NoReturn:
-        raise MisuseError("a workflow has no current_job(): use its first argument, the flow")
 
 
 class Workflow(JobFunction[P, R_co]):
@@ -168,19 +158,22 @@ class Workflow(JobFunction[P, R_co]):
 
     def body(self, machine: Machine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
         """Decode the arguments, and return a function that begins the body. Raises CodeChanged."""
+        parents = deepcopy(start.parents)  # the body may change them before the event is stored
 
         def decode(type_: Any, value: Any) -> Any:
             if is_job(type_):
-                return referred_job(self._as_job, value, type_, start.parents)
+                return referred_job(self._as_job, value, type_, parents)
             return decode_custom(type_, value)
 
         try:
             args, kwargs = self.arguments.decode(msgspec.json.decode(start.arguments), decode)
-        except TypeError as error:
+        except (TypeError, Reject) as error:
+            if isinstance(error, Reject) and not machine.is_replaying:
+                raise
             raise CodeChanged(str(error)) from None
 
         async def begin() -> dict[str, Any]:
-            active_run.set(_InBody())
+            in_workflow_body.set(True)
             if is_async_function(self.function):
                 result = await self.function(AsyncFlow(machine, self), *args, **kwargs)
             else:

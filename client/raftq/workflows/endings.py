@@ -26,6 +26,13 @@ from raftq.workflows.machine import Machine
 
 REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
+DEADLOCK_PAUSE_MS: Final = (
+    60_000  # before a replay finds out whether the code or a lock has changed
+)
+DEADLOCKED: Final = (
+    "the workflow is deadlocked: it waits for no step, child, timer or signal,"
+    " but for something else, such as a lock that other workflows share"
+)
 TIMED_OUT: Final = "it has reached its timeout"
 # A child with a longer journal cannot be resumed, because its copy must fit into a request beside its parent's entry.
 MAX_RESUMED_ENTRIES: Final = 900
@@ -45,6 +52,9 @@ class Endings:
         waits = status.waits_of(machine, now_ms, is_held=False)
         waits.problem = self._problem("children_refused", refusal, now_ms) if refusal else None
         latest = now_ms + (REFUSAL_PAUSE_MS if refusal else MAX_SLEEP_MS)
+        if machine.is_deadlocked():
+            waits.problem = self._problem("deadlocked", DEADLOCKED, now_ms)
+            latest = now_ms + DEADLOCK_PAUSE_MS
         at = min(waits.until or latest, latest)
         failures = sum(step.failures for step in status.failing_steps(machine))
         change = self._task.change(

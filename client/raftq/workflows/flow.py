@@ -245,7 +245,8 @@ class AsyncFlow(BaseFlow):
 
         The result is JSON of up to 256 KiB, decoded by the function's return type hint. A ``def`` runs in a thread.
         After the last attempt, the future raises the function's exception, with its class and its JSON fields.
-        JSON arguments are copied now. Other objects are shared, and a replay loses the function's changes to them.
+        Each attempt gets its own copy of the JSON arguments, as they are now. Other objects are shared, and a replay
+        loses the function's changes to them.
 
         Raises:
             TypeError: no result could be decoded by the return type hint.
@@ -258,16 +259,19 @@ class AsyncFlow(BaseFlow):
         if isinstance(function, JobFunction):
             config, function = function.config, function.function
         named = {str(position): value for position, value in enumerate(args)} | kwargs
-        shown, objects = {}, values.captured_by(function)
+        shown, copies, objects = {}, {}, values.captured_by(function)
         for name, value in named.items():
             shown[name] = value if type(value) in _SCALARS else to_json_types(value)
             if shown[name] is NOT_JSON:
                 shown[name] = values.label_of(value)
                 objects.append(value)
             elif type(value) not in _SCALARS:
-                named[name] = _copy_of(value)
-        copies = list(named.values())
-        call = partial(function, *copies[: len(args)], **{name: named[name] for name in kwargs})
+                copies[name] = _copy_of(value)
+
+        def call() -> Any:
+            own = named | {name: _copy_of(value) for name, value in copies.items()}
+            return function(*[own.pop(str(position)) for position in range(len(args))], **own)
+
         codec = values.codec_of(function)
         config = replace(config, **self._overrides) if self._overrides else config
         name = self._name or name_of(function)
@@ -282,7 +286,8 @@ class AsyncFlow(BaseFlow):
         """Run a job or a workflow on any worker. The future has its result, or raises its exception.
 
         Cancelling the future, or this workflow, cancels the child. The future raises ``ChildCancelled`` if someone else
-        has cancelled or deleted it, or it has expired; and ``DependencyError`` if its ``key`` is in use.
+        has cancelled or deleted it, or it has expired; ``DependencyError`` if its ``key`` is in use; and ``TypeError``
+        if another program has finished it with a result that does not match its return type hint.
         """
         kind: Kind = "workflow" if function.is_workflow else "job"
         function.arguments.check_result()

@@ -7,12 +7,14 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError, NotFound, OutcomeUnknown, SignalDropped
+from raftq.jobs.definition import active_run
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
 from raftq.wire.durations import Duration, duration_s
 from raftq.wire.workflow_api import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
+from raftq.worker.exceptions import Reject
 from raftq.workflows.journal import read_journal
 
 R_co = TypeVar("R_co", covariant=True)
@@ -59,6 +61,7 @@ class WorkflowHandle(Job[R_co]):
                 it, had already failed, or does not exist.
             TimeoutError: ``wait`` has passed. The signal is still buffered; send it with the same ``id`` to wait longer.
             OutcomeUnknown: it is not known what became of the signal, for example because the workflow was deleted.
+            Reject: you pass ``wait`` inside a job or a step, which must not wait. Nothing is sent.
             TypeError: the value is not JSON-serializable.
             ValueError: the value is too large, or the name, the id or ``by`` has more than 200 characters.
         """
@@ -67,6 +70,11 @@ class WorkflowHandle(Job[R_co]):
         if not name or max(len(name), len(id), len(by)) > MAX_NAME_CHARS:
             raise ValueError(
                 f"the name of a signal, its id and by= have 1 to {MAX_NAME_CHARS} characters"
+            )
+        if wait is not None and (run := active_run.get()) is not None:
+            raise Reject(
+                f"the job {run.state().name} cannot wait for {self}, because it would occupy a slot that the workflow"
+                " may need: send the signal without wait="
             )
         encoded = encode(value, "the signal")
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)

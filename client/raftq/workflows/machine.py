@@ -240,6 +240,8 @@ class Machine:
         for command in self.recordable() if has_all_timers else ():
             if is_optional(command.row):  # this wait began without a timeout
                 del self.pending[command]
+        if entry.is_deadlocked and not self.is_deadlocked():
+            return
         asks_for_more = bool(self.recordable()) and not entry.is_partial
         if what := difference(entry, replayed, self._describe_state, asks_for_more=asks_for_more):
             where = f"step {self.command_count}" if self.command_count else "its start"
@@ -307,6 +309,7 @@ class Machine:
         entry.cancelled = self.cancelled_timers
         if not self.is_replaying:
             del entry.awaited[_MAX_AWAITED:]
+            entry.is_deadlocked = self.is_deadlocked()
             receiving = self._receiving()
             entry.waiting = None if receiving == self._noted_waiting else receiving
             dropped = [item for item in self.read_signals.items() if item[1]]
@@ -395,6 +398,15 @@ class Machine:
     def is_over(self) -> bool:
         """Return whether the body, the work that it has begun, and the undos have ended."""
         return self.outcome is not None and not (self.loop.tasks or self.open or self.pending)
+
+    def is_deadlocked(self) -> bool:
+        """Return whether the body waits, although only a cancellation or its timeout could wake it."""
+        is_idle = all(it is self._deadline for it in chain(self.open.values(), self.pending))
+        return is_idle and bool(self.loop.tasks) and not self.receivers
+
+    def failed_children(self) -> set[str]:
+        """Return the ids of the children that the body has seen fail, or that a requeue replaces."""
+        return {it.row.child for it in chain(self.pending, (it for _, it in self._failures))}
 
     def failure(self, error: BaseException) -> Failure:
         """Return how the workflow can go on after it has failed with this error.

@@ -36,7 +36,7 @@ class ReplayCache:
 
     def put(self, id_: str, machine: Machine, bookmark: Bookmark) -> bool:
         """Keep a machine, and close it later. Return False if it is not worth keeping."""
-        if machine.event_count < MIN_EVENTS:
+        if machine.event_count < MIN_EVENTS or machine.is_deadlocked():
             return False
         self._evict(id_)
         expiry = asyncio.get_running_loop().call_later(KEEP_S, self._evict, id_)

@@ -388,13 +388,14 @@ class Runner:
 
         Times never decrease, even after a move to a shard whose clock is behind, because an entry takes the oldest mail.
         """
-        numbers = {it.row.child: it.number for it in self._machine.open.values()} if mail else {}
+        commands = {it.row.child: it for it in self._machine.open.values()} if mail else {}
         events, at = [], 0
         for record in mail:
             at = max(at, record.at)
             event: wire.Event
             if record.type == "outcome":
-                event = children.event_of(record, numbers.get(record.id, 0))
+                command = commands.get(record.id)
+                event = wire.Stopped(0) if command is None else children.event_of(record, command)
             elif record.type == "cancel":
                 is_idle = not (self._attempts or self._events)
                 event = wire.Cancel(record.sender, record.text, record.at if is_idle else 0)
@@ -444,10 +445,10 @@ class Runner:
                     raise
                 conflicting = _conflicting(inserts, error)
                 for command in conflicting:
-                    client, predecessors = self._services.client, self._machine.predecessors
+                    client = self._services.client
                     conflicts[command] = (
-                        await children.key_takeover(client, inserts[command], predecessors)
-                        if predecessors and command not in conflicts
+                        await children.key_takeover(client, inserts[command], self._machine)
+                        if command not in conflicts
                         else None
                     )
                 if not conflicting:

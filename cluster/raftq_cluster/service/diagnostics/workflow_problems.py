@@ -1,7 +1,7 @@
 """Report the workflows that cannot continue, although nothing of them fails. For ``diagnostics.problems``.
 
 * ``code_mismatch``: no worker's code matches a workflow's journal, or a job's arguments.
-* ``workflows_blocked``: a workflow waits for a dead-lettered child, or its children are refused.
+* ``workflows_blocked``: a workflow waits for a dead-lettered child, its children are refused, or it is deadlocked.
 
 Such a workflow, or its child, has an error. So the search begins with the index of errors, and its cost does not grow
 with the number of healthy workflows.
@@ -115,7 +115,7 @@ async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
 
 def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Problem]:
     problems = []
-    for code in ("code_changed", "children_refused"):
+    for code in ("code_changed", "children_refused", "deadlocked"):
         stuck = [item for item in found if item.reason.code == code]
         since = min([item.reason.since for item in stuck], default=now_ms)
         if not stuck or now_ms - since < STUCK_MS:
@@ -130,7 +130,10 @@ def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Pr
             tasks=sum(item.tasks for item in stuck),
             queue=queue,
         )
-        if code == "code_changed":
+        if code == "deadlocked":
+            problem.what, problem.why = f"Workflows of {queue} are deadlocked", f"{why}."
+            problem.do = "deploy code that waits through its flow, or cancel them: raftq cancel ID"
+        elif code == "code_changed":
             is_workflow = stuck[0].is_workflow
             problem.kind = "code_mismatch"
             problem.what = f"{'Workflows' if is_workflow else 'Jobs'} of {queue} do not match the deployed code"

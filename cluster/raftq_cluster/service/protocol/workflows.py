@@ -93,7 +93,11 @@ def fork_refusal(task: wire.Task) -> str:
         instead = command_line("raftq fork", task.parent)
         return f"{task.id} is a child. Fork its workflow instead, once that has ended: {instead}"
     if task.queue == work_queue_of(task.queue):
-        return f"the workflow {task.id} has not ended: cancel it first"
+        advice = "cancel it first"
+        if task.reason_code == "incompatible":  # a cancellation would wait for that code too
+            remove = command_line("raftq rm --force", task.id)
+            advice = f"roll back to compatible code, or abandon it without compensation: {remove}"
+        return f"the workflow {task.id} has not ended: {advice}"
     if task.after_needs:  # the links are gone, so its fork would not wait for them
         return f"{task.id} has ended before its dependencies succeeded: enqueue it again"
     return ""
