@@ -18,6 +18,10 @@ def main() -> None:
     for name in _MULTIPROCESS_VARIABLES:
         os.environ.pop(name, None)
     try:
+        from raftq_cluster.platforms import IS_POSIX  # noqa: PLC0415 - as below
+
+        if not IS_POSIX:
+            sys.exit("raftqd does not run on Windows: use WSL or a container")
         from raftq_cluster.process.cli import raftqd  # noqa: PLC0415 - takes half a second
 
         raftqd()

@@ -17,6 +17,7 @@ import msgspec
 from raftq.cli.invocation import Invocation
 from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses
 from raftq.errors import RaftqError
+from raftq.platforms import sync
 from raftq.transport.credentials import Credentials
 from raftq.transport.urls import Address, split_secret
 
@@ -93,7 +94,7 @@ def opened_for_writing(path: str, *, force: bool) -> Iterator[Callable[[bytes], 
         with os.fdopen(fd, "wb") as file:
             yield file.write
             file.flush()
-            os.fsync(file.fileno())
+            sync(file.fileno())
         partial.replace(target)
     except BaseException:
         partial.unlink(missing_ok=True)
@@ -104,7 +105,7 @@ def opened_for_writing(path: str, *, force: bool) -> Iterator[Callable[[bytes], 
 def _sync_folder(folder: Path) -> None:
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        sync(fd)
     finally:
         os.close(fd)
 

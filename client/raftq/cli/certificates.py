@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftq.platforms import sync
+
 CA_NAME: Final = "ca"
 CA_DAYS: Final = 3_650
 NODE_URI: Final = "raftq:node:"
@@ -203,5 +205,5 @@ def _write_temporary(path: Path, data: bytes, mode: int) -> Path:
     with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     return temporary

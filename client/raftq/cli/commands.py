@@ -209,6 +209,10 @@ class BranchingVerb(Verb):
         ]
 
 
+# They need signals, a POSIX terminal, or file modes that keep a secret private.
+_POSIX_VERBS: Final = frozenset({"work", "top", "export", "token", "cert"})
+
+
 class LazyGroup(click.Group):
     """A group of subcommands that are imported only when they are used."""
 
@@ -247,6 +251,11 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the verb, or suggest the nearest one."""
         name = args[0]
+        if name in _POSIX_VERBS and name in self.entries:
+            from raftq.platforms import IS_POSIX, NOT_ON_WINDOWS
+
+            if not IS_POSIX:
+                raise click.UsageError(f"The command {name} {NOT_ON_WINDOWS}.", ctx)
         if name in self.entries or name.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
         wanted = _SYNONYMS[name] if _SYNONYMS.get(name) in self.entries else name

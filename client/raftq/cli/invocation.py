@@ -161,18 +161,11 @@ def default_claimant() -> str:
     """Return ``USER@HOST``, so that all commands of one user on one machine act as the same claimant."""
     from socket import gethostname
 
-    user = os.environ.get("USER") or os.environ.get("LOGNAME") or _login_name()
+    from raftq.platforms import user_name
+
+    user = os.environ.get("USER") or os.environ.get("LOGNAME") or user_name()
     name = "".join(char if char.isprintable() and char != " " else "_" for char in user)
     return f"{name}@{gethostname()}"[:_MAX_CLAIMANT_CHARS]
-
-
-def _login_name() -> str:
-    from pwd import getpwuid
-
-    try:
-        return getpwuid(os.getuid()).pw_name
-    except KeyError:  # a container may have a user without a name
-        return f"uid{os.getuid()}"
 
 
 def _store_in_invocation(ctx: click.Context, param: click.Parameter, value: Any) -> None:

@@ -30,6 +30,7 @@ from msgspec.structs import astuple
 from raftq.errors import InvalidRequest, MisuseError, OutcomeUnknown, RaftqError
 from raftq.model.tasks import Change, ClaimedTasks, Delete, IndexedReply, Insert, Target, Task
 from raftq.model.values import encode_json, encode_value
+from raftq.platforms import register_at_fork
 from raftq.transport.api import CallResult, Transport
 from raftq.transport.clock import Clock
 from raftq.transport.event_loop import clients_loop, enter_loop
@@ -313,7 +314,7 @@ def _after_fork_in_child() -> None:
         calls.disown("the client belongs to the process that this one was forked from")
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class CompletedKeys:

@@ -20,6 +20,7 @@ from raftq.client.async_client import TIMEOUT_S, AsyncClient
 from raftq.client.calls import refuse_workflow_body
 from raftq.errors import MisuseError
 from raftq.model.values import MAX_VALUE_BYTES
+from raftq.platforms import IS_POSIX, register_at_fork
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
@@ -175,7 +176,7 @@ class Client:
         """
         coroutine, in_flight = start(self._client), self._async_calls
         # The default event loop of Windows cannot watch a socket.
-        starts_here = not (in_flight or self._needs_loop or sys.platform == "win32")
+        starts_here = IS_POSIX and not (in_flight or self._needs_loop)
         in_flight.add(id(coroutine))
         try:
             if starts_here:
@@ -379,4 +380,4 @@ def _after_fork_in_child() -> None:
         client._after_fork_in_child()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+register_at_fork(after_in_child=_after_fork_in_child)

@@ -8,10 +8,10 @@ import sys
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from pathlib import Path
 from signal import SIGQUIT, SIGUSR1, SIGUSR2
 from typing import Final
 
+from raftq.platforms import resident_bytes
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import SourceWatcher
@@ -23,7 +23,6 @@ from raftq.worker.signals import install_signal_handlers
 HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
 # The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
 START_CHECK_INTERVAL_S: Final = 0.1
-_STATM: Final = Path("/proc/self/statm")
 
 _log = logging.getLogger("raftq.worker")
 
@@ -132,9 +131,3 @@ class SupervisedWorker:
             self._is_retiring = True
             _log.warning("%s; another one takes over, and this one finishes its tasks", reason)
             worker.stop_when_done()
-
-
-def resident_bytes() -> int:
-    """Return the resident memory of this process in bytes."""
-    resident_pages = int(_STATM.read_text().split()[1])
-    return resident_pages * os.sysconf("SC_PAGE_SIZE")

@@ -8,10 +8,10 @@ import signal
 import time
 from collections.abc import Container, Mapping
 from contextlib import suppress
-from pathlib import Path
 from subprocess import DEVNULL
 from typing import Final
 
+from raftq.platforms import exited_child, has_exited, parents
 from raftq.supervisor import orphan_guard
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
@@ -70,8 +70,11 @@ class WorkerProcess:
     def poll(self) -> int | None:
         """Return the exit code (negative for a signal), or None until the process and its session have ended."""
         # Reap the process last. Until then its pid, which is also the session id, cannot be reused by another process.
-        if self._exit_code is None and has_ended(self.pid) and self._end_session():
-            self._exit_code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        if self._exit_code is None and has_exited(self.pid) and self._end_session():
+            reaped, status = os.waitpid(self.pid, os.WNOHANG)
+            if not reaped:  # its other threads are still exiting
+                return None
+            self._exit_code = os.waitstatus_to_exitcode(status)
             orphan_guard.release(self.pid)
             os.close(self._read_end)
         return self._exit_code
@@ -100,16 +103,9 @@ def supervisor_pipe() -> int | None:
 
 def reap_orphans(known: Container[int]) -> None:
     """Reap orphans that the kernel has given to this process, as it does to process 1 of a container."""
-    with suppress(ChildProcessError):
-        while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            if exited.si_pid in known:  # left to ``poll``; waitid would report it again and again
-                return
-            os.waitpid(exited.si_pid, 0)
-
-
-def has_ended(pid: int) -> bool:
-    """Return whether a child has exited, without reaping it."""
-    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    # A known child is left to ``poll``, and would be reported again and again.
+    while (pid := exited_child()) and pid not in known:
+        os.waitpid(pid, 0)
 
 
 def signal_all(number: int, pids: set[int]) -> None:
@@ -120,12 +116,10 @@ def signal_all(number: int, pids: set[int]) -> None:
 
 
 def session_pids(session: int) -> set[int]:
-    """Return the pids of the live processes in a session, including those whose parent has died. Linux only."""
+    """Return the pids of the live processes in a session, including those whose parent has died."""
     pids = set()
-    for path in Path("/proc").glob("[0-9]*/stat"):
+    for pid in parents():
         with suppress(OSError):
-            # PID (NAME) STATE PARENT GROUP SESSION …; a name may have anything in it.
-            state, _, _, session_id = path.read_bytes().rpartition(b")")[2].split()[:4]
-            if int(session_id) == session and state != b"Z":
-                pids.add(int(path.parent.name))
+            if os.getsid(pid) == session:
+                pids.add(pid)
     return pids

@@ -41,7 +41,7 @@ _ACTIONS: Final[Actions] = {
     Signals.SIGWINCH: ("replace", StopMode.DRAIN),
 }
 if "SIGPWR" in Signals.__members__:  # macOS has none
-    _ACTIONS[Signals.SIGPWR] = ("replace", StopMode.RELEASE)
+    _ACTIONS[Signals["SIGPWR"]] = ("replace", StopMode.RELEASE)
 
 
 def actions(*, has_terminal: bool) -> Actions:
@@ -156,18 +156,20 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
         heartbeat_timeout_s=max(MIN_HEARTBEAT_TIMEOUT_S, lease_s),
     )
     signalled = SignalledSupervisor(supervisor, process_actions())
-    # Block the signals and fetch them with sigtimedwait, so that no handler can interrupt the supervisor. macOS has
-    # no sigtimedwait, so there ``raftq work`` refuses the options that need a supervisor.
+    # Block the signals and fetch them with sigwait, so that no handler can interrupt the supervisor.
     handled = {Signals.SIGUSR2, *signalled.actions}
-    signal.pthread_sigmask(signal.SIG_BLOCK, {*handled, Signals.SIGCHLD})
+    awaited = {*handled, Signals.SIGCHLD, Signals.SIGALRM}
+    signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    for number in awaited:  # macOS discards an ignored signal even if it is blocked
+        signal.signal(number, lambda _number, _frame: None)
     while True:
         supervisor.check(time.monotonic())
         reap_orphans({worker.process.pid for worker in supervisor.workers})
         if supervisor.is_stopped:
             break
-        received = signal.sigtimedwait({*handled, Signals.SIGCHLD}, CHECK_INTERVAL_S)
-        if received is not None and received.si_signo in handled:
-            signalled.on_signal(received.si_signo, time.monotonic())
+        signal.setitimer(signal.ITIMER_REAL, CHECK_INTERVAL_S)  # macOS has no sigtimedwait
+        if (received := signal.sigwait(awaited)) in handled:
+            signalled.on_signal(received, time.monotonic())
     if signalled.should_reexec:
         reexec(directory)
     return supervisor.exit_code

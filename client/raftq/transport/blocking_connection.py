@@ -28,7 +28,7 @@ PAUSE_S: Final = 5.0
 # The request id of the greeting and of pings. No call has it, so a call skips the reply to a ping.
 _NO_CALL_RID: Final = 0
 _READ_BYTES: Final = 64 * 1024
-_EARLY_S: Final = 0.01  # how early a socket timeout may fire, for example with gevent
+_EARLY_S: Final = 0.02  # how early a socket timeout may fire: the clock of Windows has 16 ms steps
 _MIN_TIMEOUT_S: Final = 0.01  # a timeout of 0 would make the socket non-blocking
 
 

@@ -13,20 +13,12 @@ There are two measures of progress, and either is enough:
 """
 
 import asyncio
-import socket
-import struct
-import sys
 from contextlib import suppress
 from typing import Final
 
-if sys.platform == "linux":
-    from fcntl import ioctl
-    from termios import TIOCOUTQ
+from raftq.platforms import sent_bytes
 
 _LARGE_REQUEST_BYTES: Final = 8_192  # this many unacknowledged bytes indicate a large request
-_C_INT: Final = struct.Struct("i")  # the result of TIOCOUTQ: the size of the kernel's send queue
-# The start of Linux's struct tcp_info: 120 bytes of other fields, and then tcpi_bytes_acked.
-_TCP_INFO: Final = struct.Struct("120xQ")
 
 
 class UploadProgress:
@@ -67,18 +59,8 @@ class UploadProgress:
         )
 
     def _read_socket_counters(self) -> tuple[int, int]:
-        """Return the socket's unacknowledged bytes and, if there are many, its acknowledged bytes (otherwise 0).
-
-        Both numbers are 0 on systems other than Linux.
-        """
-        if sys.platform == "linux":
-            with suppress(OSError, ValueError, AttributeError):  # the connection has ended
-                connection = self._transport.get_extra_info("socket")
-                packed = ioctl(connection.fileno(), TIOCOUTQ, bytes(_C_INT.size))
-                (unacknowledged,) = _C_INT.unpack(packed)
-                if unacknowledged < _LARGE_REQUEST_BYTES:
-                    return unacknowledged, 0
-                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-                (acknowledged,) = _TCP_INFO.unpack_from(info)
-                return unacknowledged, acknowledged
+        """Return the socket's unacknowledged bytes and, if there are many, its acknowledged bytes (otherwise 0)."""
+        with suppress(OSError, ValueError, AttributeError):  # the connection has ended
+            unacknowledged, acknowledged = sent_bytes(self._transport.get_extra_info("socket"))
+            return unacknowledged, acknowledged if unacknowledged >= _LARGE_REQUEST_BYTES else 0
         return 0, 0

@@ -10,8 +10,8 @@ import os
 import select
 from typing import Final, TextIO
 
-# Linux's PIPE_BUF: if poll() reports a pipe as writable, a write of this size does not block.
-CHUNK_BYTES: Final = 4_096
+# If poll() reports a pipe as writable, a write of this size does not block.
+CHUNK_BYTES: Final = getattr(select, "PIPE_BUF", 512)
 SLOW_MS: Final = 20  # how long to wait for a slow reader before dropping a line
 
 _log: Final = logging.getLogger(__name__)

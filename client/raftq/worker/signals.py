@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
+from raftq.platforms import register_at_fork
+
 SAME_REQUEST_S: Final = 1.0  # signals within this time count as one request to stop
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # For the fork hooks at the end of this module: the signals to reset in a child, and the processes that are inside
@@ -95,7 +97,7 @@ def _after_fork_in_child() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _handled_signals)
 
 
-os.register_at_fork(
+register_at_fork(
     before=_before_fork,
     after_in_parent=_after_fork_in_parent,
     after_in_child=_after_fork_in_child,

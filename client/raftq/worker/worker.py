@@ -23,6 +23,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import ConnectionLost, InvalidRequest, MisuseError, RaftqError, Unavailable
 from raftq.model.tasks import Task
+from raftq.platforms import IS_POSIX, NOT_ON_WINDOWS
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
@@ -230,8 +231,10 @@ class Worker:
             FatalWorkerError: a handler raised it.
             RaftqError: the node refuses the claims, for example because of an invalid queue name or a missing
                 permission.
-            MisuseError: an event loop is already running, as in a notebook.
+            MisuseError: an event loop is already running, as in a notebook, or the system is Windows.
         """
+        if not IS_POSIX:
+            raise MisuseError(f"a worker {NOT_ON_WINDOWS}")
         if running_loop() is not None:
             raise MisuseError("an event loop is running, as in a notebook: await worker.serve()")
         with restoring_signal_handlers():

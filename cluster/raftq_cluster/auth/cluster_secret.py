@@ -13,6 +13,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Final
 
+from raftq_cluster import platforms
 from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles, read_secret
 
@@ -114,6 +115,6 @@ def _create(path: Path) -> None:
     with tempfile.NamedTemporaryFile("w", prefix=f".{path.name}.", dir=path.parent) as temporary:
         temporary.write(f"{token_hex(_GENERATED_BYTES)}\n")
         temporary.flush()
-        os.fsync(temporary.fileno())
+        platforms.sync(temporary.fileno())
         with suppress(FileExistsError):
             os.link(temporary.name, path)  # atomic, and never replaces an existing file

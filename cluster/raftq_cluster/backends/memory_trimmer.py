@@ -6,9 +6,10 @@ can be hundreds of MB. Backups, snapshot transfers and connections leave tens of
 """
 
 import asyncio
-import ctypes
 from collections.abc import Callable
 from typing import Final
+
+from raftq_cluster import platforms
 
 CHECK_INTERVAL_S: Final = 1.0
 # Trim when the stored values have shrunk by this many bytes from their peak. Trimming that much takes about 10 ms.
@@ -24,16 +25,12 @@ def use_one_arena() -> None:
     By default glibc gives each thread its own arena, which keeps the buffers of that thread's largest read or write:
     15 MB in all after a restart with a backlog. Python's threads take turns anyway, so they rarely contend for one.
     """
-    set_option = getattr(ctypes.CDLL(None), "mallopt", None)
-    if set_option is not None:
-        set_option(_M_ARENA_MAX, 1)
+    platforms.call_libc("mallopt", _M_ARENA_MAX, 1)
 
 
 def trim_memory() -> None:
     """Ask the C library to return free memory to the system. Does nothing without ``malloc_trim``, as with musl."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)
+    platforms.call_libc("malloc_trim", 0)
 
 
 class MemoryTrimmer:

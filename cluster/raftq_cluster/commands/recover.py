@@ -18,6 +18,7 @@ from typing import Final, get_args, get_type_hints
 
 import click
 
+from raftq_cluster import platforms
 from raftq_cluster.backends.api import Status
 from raftq_cluster.backends.memory import MemoryBackend, wall_clock_ms
 from raftq_cluster.backends.poison_entry import Recovery
@@ -282,7 +283,7 @@ async def _export(state: _Offline, path: Path) -> None:
             async for chunk in export_file(state, stale=True):
                 file.write(chunk)
             file.flush()
-            os.fsync(file.fileno())
+            platforms.sync(file.fileno())
     except OSError as error:
         raise StartError(f"--export: {path} cannot be written: {error.strerror}") from error
     except Refusal as error:

@@ -28,6 +28,7 @@ PRAGMA page_size = {unused_space.PAGE_BYTES};
 PRAGMA auto_vacuum = INCREMENTAL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
+PRAGMA fullfsync = ON; -- for macOS
 PRAGMA secure_delete = ON;
 PRAGMA temp_store = MEMORY; -- or each statement copies the pages that it changes to a temporary file
 PRAGMA wal_autocheckpoint = 8192; -- several transactions, which change the same pages of the index of ids

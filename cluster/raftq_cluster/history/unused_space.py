@@ -13,6 +13,8 @@ import sqlite3
 from struct import Struct
 from typing import Final
 
+from raftq_cluster import platforms
+
 PAGE_BYTES: Final = 4_096
 _MAPPED_PAGES: Final = PAGE_BYTES // 5  # that follow each pointer map page
 _B_TREE_ENTRIES: Final = frozenset({1, 5})  # in a pointer map: a root page, and any other
@@ -44,7 +46,7 @@ def clear_portion(connection: sqlite3.Connection, descriptor: int, number: int) 
         has_more = _clear_pages(descriptor, (1 + number * (1 + _MAPPED_PAGES)) * PAGE_BYTES)
     connection.execute("PRAGMA shrink_memory")  # it would write its cached pages back
     if not has_more:
-        os.fsync(descriptor)
+        platforms.sync(descriptor)
     return has_more
 
 

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
+from raftq_cluster import platforms
 from raftq_cluster.net.pending_connections import PendingConnections
 
 HANDSHAKE_S: Final = 5.0  # timeout from accepting a connection to the end of its handshake
@@ -123,8 +124,7 @@ class TlsListener:
         is_tls = False
         try:
             sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
+            platforms.set_tcp_options(sock, TCP_NODELAY=1, TCP_USER_TIMEOUT=USER_TIMEOUT_MS)
             first = await _peek(self._loop, sock)
             is_tls = first == _HANDSHAKE_RECORD
             if first and not is_tls:

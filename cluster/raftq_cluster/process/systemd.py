@@ -31,9 +31,8 @@ class ServiceManager:
             return
         # A leading @ stands for the NUL of Linux's abstract namespace.
         address = "\0" + self._address[1:] if self._address[0] == "@" else self._address
-        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sock:
-            sock.sendto(state.encode(), address)
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.sendto(state.encode(), socket.MSG_DONTWAIT, address)
 
     async def keep_alive(self) -> None:
         """Ping the watchdog until cancelled. If the event loop hangs, the pings stop and systemd restarts the node."""

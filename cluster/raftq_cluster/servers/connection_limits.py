@@ -8,10 +8,10 @@ A periodic sweep checks the deadlines of all connections, so that no connection 
 """
 
 import asyncio
-import socket
 from collections.abc import Hashable
 from typing import Final, Generic, Protocol, TypeVar
 
+from raftq_cluster import platforms
 from raftq_cluster.core.outcomes import NotDone, Refused
 from raftq_cluster.net.pending_connections import PendingConnections
 from raftq_cluster.service.quotas import NO_TOKEN, Quota
@@ -184,8 +184,9 @@ class ConnectionLimits(Generic[T]):
 
 def _enable_keep_alive(transport: asyncio.BaseTransport) -> None:
     """Enable TCP keep-alive, so that the kernel detects dead peers."""
-    sock = transport.get_extra_info("socket")
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+    platforms.set_tcp_options(
+        transport.get_extra_info("socket"),
+        TCP_KEEPIDLE=KEEPALIVE_IDLE_S,
+        TCP_KEEPINTVL=KEEPALIVE_INTERVAL_S,
+        TCP_KEEPCNT=KEEPALIVE_PROBES,
+    )

@@ -9,7 +9,7 @@ import pytest
 from tests.support.processes.node import NodeProcess, child_environment, run_raftq
 
 import raftq
-from raftq.worker.child_processes import parents
+from raftq.platforms import parents
 
 SHOP = """
 import asyncio, raftq

@@ -178,10 +178,10 @@ def test_work_requires_exactly_one_handler_source(arguments):
     assert invoke(RecordingClient(), "work", "q", *arguments).code == 2
 
 
-def test_work_processes_requires_linux(monkeypatch):
-    monkeypatch.delattr(signal, "sigtimedwait")
-    ran = invoke(RecordingClient(), "work", "q", "--exec", "true", "--processes", "2")
-    assert (ran.code, "need Linux" in ran.err) == (2, True)
+def test_work_says_that_it_does_not_run_on_windows(monkeypatch):
+    monkeypatch.setattr("raftq.platforms.IS_POSIX", False)
+    ran = invoke(RecordingClient(), "work", "q", "--exec", "true")
+    assert (ran.code, "does not run on Windows" in ran.err) == (2, True)
 
 
 @pytest.mark.parametrize(("before", "after"), [(700, [(5_000,)]), (9_000, [(9_000,)]), (0, [])])

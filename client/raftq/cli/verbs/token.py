@@ -12,6 +12,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Verb
 from raftq.cli.invocation import Invocation, quiet_option
+from raftq.platforms import sync
 
 _VERBS: Final = {"Commands": {"new": Entry("token:new", "Create a token")}}
 _PRIVATE_MODE: Final = 0o600
@@ -98,7 +99,7 @@ def _append(path: Path, entry: str) -> None:
                         _copy_permissions(path, file.fileno())
                     file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
                     file.flush()
-                    os.fsync(file.fileno())
+                    sync(file.fileno())
                 temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)

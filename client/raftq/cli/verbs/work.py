@@ -210,14 +210,7 @@ def _check_options(shell_command: str | None, handler: str | None, options: Work
 
 def _supervise(invocation: Invocation, options: WorkerOptions) -> int:
     """Run this command again in worker processes, and supervise them."""
-    import signal
-
     from raftq.supervisor.signals import supervise
-
-    if not hasattr(signal, "sigtimedwait"):
-        raise click.UsageError(
-            "--processes, --max-jobs, --max-memory and --reload need Linux: start several workers instead."
-        )
 
     with _stderr_logging(invocation, with_process=True):
         return supervise(

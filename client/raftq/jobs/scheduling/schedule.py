@@ -1,6 +1,7 @@
 """When a scheduled job runs: cron expressions and intervals, in a time zone."""
 
 import hashlib
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo
 from itertools import count
@@ -21,6 +22,8 @@ _ALIASES: Final = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
+# cronsim 2.8 reads ``5-5/10`` as ``5-59/10``, and 2.9 as ``5``. All workers must agree on the runs.
+_ONE_VALUE_RANGE: Final = re.compile(r"\b0?(\w{1,3})-0?\1/0?[1-9]\d*", re.IGNORECASE)
 _SECOND_MS: Final = 1_000
 _NEVER_MS: Final = 221_845_392_000_000  # the year 9000: Python's dates end soon after
 
@@ -69,7 +72,7 @@ class Schedule:
         self._zone = zone
         try:
             self.text = text if isinstance(text, str) else f"{duration_ms(text)}ms"
-            self._line = _ALIASES.get(self.text, self.text)
+            self._line = _ONE_VALUE_RANGE.sub(r"\1", _ALIASES.get(self.text, self.text))
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
             if not self._interval_ms:

@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from raftq_cluster import platforms
+
 SLEW_DIVISOR: Final = 100  # log time corrects its error by at most 1/100 of the elapsed time
 _NS_PER_MS: Final = 1_000_000
 
@@ -22,7 +24,7 @@ def wall_ns() -> int:
 
 def monotonic_ns() -> int:
     """Return the nanoseconds since boot, including time spent suspended, because leases expire during that time too."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    return platforms.uptime_ns()
 
 
 class LogClock:

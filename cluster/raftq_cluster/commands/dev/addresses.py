@@ -3,6 +3,7 @@
 ``raftqd dev`` reserves each port while it runs: it binds a socket to the port, but does not listen. So it notices a
 taken port before it starts anything, and the kernel does not hand out a killed node's port as a free one. The node can
 still listen there, because both sockets set SO_REUSEADDR. So could any other server that asks for this very port.
+macOS does not allow that, so there the ports are released before the nodes start.
 
 Several nodes keep their peer addresses from one run to the next, whatever ``--peer`` says. They have stored each
 other's addresses, and would not find each other if all of them moved at once.
@@ -15,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftq_cluster import platforms
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Address
 
@@ -124,6 +126,8 @@ def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout
         if options.processes > 1:
             text = "".join(f"{layout.peer}\n" for layout in layouts)
             (folder / _PEERS_FILE).write_text(text, encoding="ascii")
+        if not platforms.can_share_port():
+            sockets.close()
         yield layouts
 
 

@@ -7,7 +7,7 @@ import asyncio
 import os
 import signal
 import sys
-from asyncio.subprocess import DEVNULL, PIPE, Process
+from asyncio.subprocess import PIPE, Process
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,13 +15,17 @@ from typing import Final
 
 import click
 
-from raftq_cluster.commands.dev.die_with_parent import wrap_command
 from raftq_cluster.config import EXIT_ERROR, StartError
 
 READY: Final = b"raftq ready "
 START_TIMEOUT_S: Final = 60.0  # for a node to get ready; even a busy machine needs only about 6 s
 STOP_TIMEOUT_S: Final = 20.0  # time from SIGTERM to SIGKILL; longer than a node needs to drain
 MAX_LINE_BYTES: Final = 64 * 1024  # longer log lines of a child are split
+# Runs a command, and kills its process group when stdin closes, as it does after a ``kill -9`` of ``raftqd dev``. A
+# frozen node reacts only to SIGKILL, and makes the kernel send SIGHUP to the orphaned group.
+_DIE_WITH_PARENT: Final = """exec 3<&0 </dev/null
+(trap '' HUP; read -r line <&3; kill -KILL 0) >/dev/null 2>&1 &
+exec "$@" 3<&-"""
 
 
 class Child:
@@ -62,9 +66,10 @@ class Child:
 
     async def start(self, on_exit: Callable[["Child", int], None]) -> None:
         """Start the process. ``on_exit`` is called once with its exit code, which is negative for a signal."""
+        read_end, write_end = os.pipe()
         process = await asyncio.create_subprocess_exec(
-            *wrap_command(self._command),
-            stdin=DEVNULL,
+            *("/bin/sh", "-c", _DIE_WITH_PARENT, "sh", *self._command),
+            stdin=read_end,
             stdout=PIPE if self.is_node else None,
             stderr=PIPE if self.is_node else None,
             process_group=0,
@@ -72,8 +77,9 @@ class Child:
             env=_environment(),
             limit=MAX_LINE_BYTES,
         )
+        os.close(read_end)
         self._process = process
-        self._spawn_task(self._watch(process, on_exit))
+        self._spawn_task(self._watch(process, write_end, on_exit))
         if process.stderr is not None:
             self._spawn_task(self._relay_log(process.stderr))
 
@@ -127,8 +133,11 @@ class Child:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _watch(self, process: Process, on_exit: Callable[["Child", int], None]) -> None:
+    async def _watch(
+        self, process: Process, pipe: int, on_exit: Callable[["Child", int], None]
+    ) -> None:
         on_exit(self, await process.wait())
+        os.close(pipe)
 
     async def _relay_log(self, reader: asyncio.StreamReader) -> None:
         while line := await _read_line(reader):

@@ -83,7 +83,7 @@ def _tmpfs_folder(nodes: int) -> Path | None:
     try:
         status = os.statvfs(_TMPFS)
     except OSError as error:
-        raise StartError(f"--memory: {_TMPFS} cannot be used: {error.strerror}") from error
+        raise StartError(f"--memory: {_TMPFS}: {error.strerror}; leave it out") from error
     free = status.f_bavail * status.f_frsize
     if free < needed:
         raise StartError(

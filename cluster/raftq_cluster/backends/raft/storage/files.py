@@ -6,11 +6,11 @@ The interfaces are small, so that a test can replace them by a virtual disk that
 
 import fcntl
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftq_cluster import platforms
 from raftq_cluster.backends.raft.storage.errors import LockedError, storage_error, sync_error
 
 DIRECTORY_MODE: Final = 0o700
@@ -163,14 +163,7 @@ class DiskFile:
         return b"".join(pieces)
 
     def read_cached(self, size: int, offset: int) -> bytes | None:
-        if not hasattr(os, "RWF_NOWAIT"):  # only Linux has it
-            return None
-        buffer = bytearray(size)
-        try:
-            count = os.preadv(self._fd, [buffer], offset, os.RWF_NOWAIT)
-        except OSError:  # the read would block, or the file system does not support the flag
-            return None
-        return bytes(buffer) if count == size else None
+        return platforms.read_cached(self._fd, size, offset)
 
     def size(self) -> int:
         try:
@@ -180,7 +173,7 @@ class DiskFile:
 
     def allocate(self, size: int) -> None:
         try:
-            os.posix_fallocate(self._fd, 0, size)
+            platforms.allocate(self._fd, size)
         except OSError as error:
             raise storage_error(error, self._path, f"reserving {size} bytes") from error
 
@@ -191,14 +184,14 @@ class DiskFile:
             raise storage_error(error, self._path, "truncating") from error
 
     def sync_data(self) -> None:
-        self._sync(os.fdatasync)
+        self._sync(metadata=False)
 
     def sync(self) -> None:
-        self._sync(os.fsync)
+        self._sync(metadata=True)
 
-    def _sync(self, call: Callable[[int], None]) -> None:
+    def _sync(self, *, metadata: bool) -> None:
         try:
-            call(self._fd)
+            platforms.sync(self._fd, metadata=metadata)
         except OSError as error:  # fatal even on a full disk: the file's content is now unknown
             raise sync_error(error, self._path) from error
 
@@ -299,7 +292,7 @@ class DiskFiles:
             directory = self._directories.get(path)
             if directory is None:
                 directory = self._directories[path] = _Directory(path)
-            os.fsync(directory.fd)
+            platforms.sync(directory.fd)
         except OSError as error:
             raise sync_error(error, path) from error
 

@@ -18,6 +18,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
+from raftq_cluster import platforms
 from raftq_cluster.backends.raft.storage.errors import sync_error
 from raftq_cluster.backends.raft.storage.files import DiskFile, File
 
@@ -34,7 +35,11 @@ class _AioCalls(NamedTuple):
     io_submit: int
 
 
-_AIO_CALLS: Final = {"x86_64": _AioCalls(206, 207, 208, 209), "aarch64": _AioCalls(0, 1, 4, 2)}
+_AIO_CALLS: Final = {
+    ("Linux", "x86_64"): _AioCalls(206, 207, 208, 209),
+    ("Linux", "aarch64"): _AioCalls(0, 1, 4, 2),
+}
+_EVENT: Final = (1).to_bytes(8, sys.byteorder)  # an eventfd is a counter of this size
 _IOCB_CMD_FDSYNC: Final = 3  # the request is an ``fdatasync``
 _IOCB_FLAG_RESFD: Final = 1  # signal its completion on the eventfd ``result_fd``
 _MAX_IN_FLIGHT: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
@@ -79,9 +84,8 @@ class ThreadRunner:
         self._jobs: SimpleQueue[tuple[Job, Done] | None] = SimpleQueue()
         self._finished: deque[tuple[Done, Exception | None]] = deque()
         self._is_closed = False
-        self._eventfd: int | None = None
-        if hasattr(os, "eventfd"):
-            self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._eventfd = platforms.open_eventfd()
+        if self._eventfd is not None:
             loop.add_reader(self._eventfd, self._run_callbacks)
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
@@ -103,14 +107,14 @@ class ThreadRunner:
 
     def _wake(self) -> None:
         if self._eventfd is not None:
-            os.eventfd_write(self._eventfd, 1)
+            os.write(self._eventfd, _EVENT)
         else:
             with suppress(RuntimeError):  # the loop is closed, so no callback can run
                 self._loop.call_soon_threadsafe(self._run_callbacks)
 
     def _run_callbacks(self) -> None:
         if self._eventfd is not None:
-            os.eventfd_read(self._eventfd)
+            os.read(self._eventfd, len(_EVENT))
         while self._finished and not self._is_closed:
             done, error = self._finished.popleft()
             done(error)
@@ -161,11 +165,11 @@ class _Event(ctypes.Structure):
 class AioSyncQueue:
     """A queue of syncs in the kernel, made by ``open``. ``descriptor`` becomes readable when a sync is complete."""
 
-    def __init__(self, context: Any, calls: _AioCalls) -> None:
+    def __init__(self, context: Any, calls: _AioCalls, eventfd: int) -> None:
         self._syscall = ctypes.CDLL(None, use_errno=True).syscall
         self._context = context  # the kernel's handle of the queue
         self._calls = calls
-        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self.descriptor = eventfd
         # The arguments of the calls are built once, and used again for each sync: one request and one event.
         self._iocb = _Iocb(
             opcode=_IOCB_CMD_FDSYNC, flags=_IOCB_FLAG_RESFD, result_fd=self.descriptor
@@ -178,14 +182,15 @@ class AioSyncQueue:
     @classmethod
     def open(cls) -> "AioSyncQueue | None":
         """Create an AIO queue, or return None if AIO is not available."""
-        calls = _AIO_CALLS.get(platform.machine())
-        if calls is None or sys.platform != "linux" or not hasattr(os, "eventfd"):
+        calls = _AIO_CALLS.get((platform.system(), platform.machine()))
+        if calls is None or (eventfd := platforms.open_eventfd()) is None:
             return None
         context = ctypes.c_ulong(0)
         syscall = ctypes.CDLL(None, use_errno=True).syscall
         if syscall(calls.io_setup, _MAX_IN_FLIGHT, ctypes.byref(context)) != 0:
+            os.close(eventfd)
             return None
-        return cls(context, calls)
+        return cls(context, calls, eventfd)
 
     def begin(self, fd: int) -> bool:
         """Start a sync of ``fd``. Return False, with no effect, if the kernel rejects the request."""
@@ -196,7 +201,7 @@ class AioSyncQueue:
     def end(self) -> int | None:
         """Return the errno of a completed sync (0 for success), or None if no sync has completed."""
         try:
-            os.eventfd_read(self.descriptor)
+            os.read(self.descriptor, len(_EVENT))
         except BlockingIOError:
             return None
         min_events = max_events = self._one

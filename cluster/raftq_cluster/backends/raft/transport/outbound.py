@@ -18,6 +18,7 @@ from typing import Any, Final, cast
 
 from aiohappyeyeballs import start_connection
 
+from raftq_cluster import platforms
 from raftq_cluster.backends.raft.transport.api import (
     NodeRejectedError,
     PeerCallbacks,
@@ -359,13 +360,8 @@ class Connector:
 
 
 def _set_socket_options(sock: Any) -> None:
-    if sock is None:
-        return
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _KEEPALIVE.items():
-        if hasattr(socket, name):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    if sock is not None:
+        platforms.set_tcp_options(sock, TCP_NODELAY=1, **_KEEPALIVE)
 
 
 def _reason(error: BaseException) -> str:
