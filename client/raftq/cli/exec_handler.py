@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from tempfile import TemporaryFile
@@ -165,15 +166,14 @@ async def _terminate(process: asyncio.subprocess.Process) -> None:
     """Send SIGTERM to the command's process group. If the command was still running, SIGKILL follows after a time."""
     was_running = process.returncode is None
     _signal_group(process, signal.SIGTERM)
-    try:
-        async with asyncio.timeout(_GRACE_S):
-            await process.wait()
-            # Children can outlive the shell.
-            while was_running and _has_survivors(process):  # noqa: ASYNC110 - no event reports their end
-                await asyncio.sleep(_POLL_S)
-    except TimeoutError:
-        _signal_group(process, signal.SIGKILL)
-        await process.wait()
+    # Before Python 3.11.3, asyncio.timeout raises CancelledError in a task that has been cancelled, as this one may be.
+    deadline_s = time.monotonic() + _GRACE_S
+    while was_running and (process.returncode is None or _has_survivors(process)):
+        if time.monotonic() >= deadline_s:
+            _signal_group(process, signal.SIGKILL)
+            break
+        await asyncio.sleep(_POLL_S)  # no event reports the end of the shell's children
+    await process.wait()
     orphan_guard.release(process.pid)
 
 

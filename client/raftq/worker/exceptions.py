@@ -79,7 +79,7 @@ class FatalWorkerError(Exception):
     """Raise this to stop the worker with an error. The task is ready again when its lease expires."""
 
 
-def only_error(error: BaseException | None) -> BaseException | None:
+def only_error(error: BaseException) -> BaseException:
     """Unwrap an exception group with a single error, because ``asyncio.TaskGroup`` always raises a group."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]

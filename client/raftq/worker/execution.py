@@ -379,7 +379,7 @@ class TaskRun:
         task = self.lease.newest_task()
         if work.cancelled():  # the handler has raised CancelledError
             return self._config.policy.retry_or_move(task, self._interruption_error())
-        error = work.exception() or self._output_error()
+        error = self._output_error() if work.exception() is None else work.exception()
         if error is not None:
             error = only_error(error)
         may_have_skipped_work = self._interrupted_by and self._has_noticed_interruption()

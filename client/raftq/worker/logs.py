@@ -5,6 +5,7 @@ import logging
 import math
 import sys
 import time
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context
@@ -33,9 +34,13 @@ def _format_delay(ms: int) -> str:
 def _exc_info(error: BaseException, *, is_retried: bool) -> Any:
     """A retry that the handler has asked for is routine, and needs no traceback. A final failure always has one."""
     frames = frames_of(error)
-    return (
-        None if not frames or (is_retried and own_message(error)) else (type(error), error, frames)
-    )
+    if not frames or (is_retried and own_message(error)):
+        return None
+    try:
+        traceback.format_exception(type(error), error, None, limit=0)
+    except Exception:  # noqa: BLE001 - the log handler would raise this too, and stop the worker
+        error = Exception(headline(error))
+    return type(error), error, frames
 
 
 def log_failed_step(

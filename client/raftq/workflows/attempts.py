@@ -123,7 +123,7 @@ class _StepState(RunState):
         self._is_final = is_final
 
     def is_final(self, error: BaseException) -> bool:
-        return self._is_final(only_error(error) or error)
+        return self._is_final(only_error(error))
 
     def _refuse(self, *_args: object, **_kwargs: object) -> NoReturn:
         raise MisuseError("neither a step nor a middleware can change or enqueue its own workflow")
@@ -222,7 +222,7 @@ class Attempt:
         try:
             result = await (self._call_async() if self._step.is_async else self._call_in_thread())
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event
-            return self._event_for(only_error(error) or error)
+            return self._event_for(only_error(error))
         finally:
             if self._step.check_arguments is not None:
                 self._step.check_arguments()

@@ -181,6 +181,13 @@ def test_overdue_scheduled_run_survives_deploy():
     assert runs == ["new"]
 
 
+@pytest.mark.parametrize("text", ["5-5/10 3 * * mon", "5 03-3/2 * * MON-mon/2"])
+def test_cron_range_of_one_value_runs_once_with_every_cronsim(text):
+    """cronsim 2.8 runs such a range to the end of the field."""
+    after = datetime(2026, 1, 1, tzinfo=UTC)
+    assert Schedule(text).next_times(after) == Schedule("5 3 * * 1").next_times(after)
+
+
 def test_cron_day_fields_both_apply_if_one_starts_with_star():
     def days(line: str) -> list[int]:
         schedule, ms = Schedule(line), round(datetime(2030, 1, 1, tzinfo=UTC).timestamp() * 1_000)

@@ -282,6 +282,38 @@ def test_format_error_survives_exception_that_cannot_be_formatted() -> None:
     assert "BrokenError" in format_error(BrokenError())
 
 
+@pytest.mark.parametrize("place", ["job", "async_job", "step", "body"])
+@pytest.mark.parametrize("method", ["getattr", "setattr", "bool", "str", "repr", "eq", "len"])
+def test_worker_survives_exception_with_odd_method(method: str, place: str) -> None:
+    def broken(*_: object) -> int:
+        if method == "len":
+            return 0  # a list of validation errors can be false
+        raise KeyError(method)
+
+    def fail() -> None:
+        raise type("BrokenError", (Exception,), {f"__{method}__": broken})
+
+    app = raftq.App("/shop")
+    app.job(name="job", attempts=1)(fail)
+
+    @app.job(attempts=1)
+    async def async_job() -> None:
+        fail()
+
+    @app.workflow
+    def step(flow: raftq.Flow) -> None:
+        flow.options(attempts=1).step(fail)
+
+    @app.workflow
+    def body(flow: raftq.Flow) -> None:
+        fail()
+
+    with InMemoryApp(app) as jobs:
+        handle = app.functions[f"/shop/{place}"].enqueue()
+        jobs.advance()
+        assert "Error" in handle.status().error
+
+
 @pytest.mark.parametrize("kind", [StopIteration, urllib.error.HTTPError])
 def test_workflow_fails_with_any_exception_of_its_child(kind: type) -> None:
     app = raftq.App("/shop")
