@@ -32,6 +32,7 @@ from tests.swarm.binding import HOLDER, START_MS
 from tests.swarm.ceilings import CeilingDrawer
 from tests.swarm.episode import LIMITS
 from tests.swarm.guarantees import SQS_QUEUE
+from tests.swarm.needs import NeedDrawer
 from tests.swarm.steps import Entry, Retry, Step
 from tests.swarm.streams import StreamDrawer
 
@@ -109,6 +110,7 @@ class Generator:
         self._random = random = Random(seed)
         self._ceilings = CeilingDrawer(seed, machine)
         self._streams = StreamDrawer(seed, machine) if seed % 13 == 4 else None
+        self._needs = NeedDrawer(seed, machine) if seed % 17 == 16 else None
         self._has_history = seed % 2 == 0
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
         # As that doc's value, the first turns it off, and gives plain inserts a ``keep_ms``.
@@ -196,6 +198,8 @@ class Generator:
         """Yield entries towards situations that need too many steps to arise by chance."""
         if self._streams is not None:
             yield self._streams.entry()
+        if self._needs is not None:
+            yield self._needs.entry()
         if contest := self._contest_slot():
             yield contest
         if self._has_logs and self._random.random() < 0.4:
@@ -542,6 +546,8 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "suspended": lambda _, earlier: earlier["replaced"],
     "OptionalFields.parent": lambda _, earlier: "a" * earlier["duplicate"],
     "parent_stamp": lambda _, earlier: int(earlier["duplicate"]),
+    "needs": lambda _, earlier: "a@0 " * earlier["duplicate"],
+    "resumed_by": lambda _, earlier: int(earlier["duplicate"]),
     "stamp": lambda _, earlier: int(earlier["duplicate"]),
     "headers": lambda _, earlier: b'{"a":"b"}' * (earlier["keep_ms"] % 3 != 1),
     "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),

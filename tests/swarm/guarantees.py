@@ -36,6 +36,7 @@ from tests.swarm.admission import AdmissionChecker, goes_on, is_admitted
 from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.mail import MailChecker
+from tests.swarm.needs import NeedChecker
 from tests.swarm.steps import is_finished, require
 from tests.swarm.streams import StreamChecker
 from tests.swarm.task_logs import LogChecker
@@ -132,6 +133,7 @@ class GuaranteeChecker:
         self._declared: set[str] = set()  # the queues whose history a doc has turned on
         self._logs = LogChecker(machine)
         self._streams = StreamChecker(machine)
+        self._needs = NeedChecker(machine)
         self._mail = MailChecker(machine)
         self._admission = AdmissionChecker(machine)
         self._forget_history()
@@ -139,6 +141,7 @@ class GuaranteeChecker:
     def _forget_history(self) -> None:
         self._logs.start_over()
         self._streams.start_over()
+        self._needs.start_over()
         self._mail.start_over()
         self._admission.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
@@ -191,6 +194,7 @@ class GuaranteeChecker:
             self._check_marks(before, after)
         self._logs.check()
         self._streams.check(operation, outcome, before)
+        self._needs.check(operation, outcome, before)
         self._mail.check(operation, outcome)
         self._admission.check(operation, outcome)
         self._marks_seen, self._declared = len(self._marks), _with_history(machine)
@@ -408,7 +412,7 @@ class GuaranteeChecker:
             is_unchanged = row[:2] == self._rows.get(row.id, ())[:2]
             row = row if is_unchanged or row.id in ids_with_sent_error else row._replace(err="")
             if row.optional:  # headers are part of a response only if the value is
-                optional = OptionalFields(*row.optional)._replace(headers=b"")
+                optional = OptionalFields(*row.optional)._replace(headers=b"", needs="")
                 row = row._replace(optional=optional if any(optional) else ())
         return row._replace(value=b"") if hasattr(row, "value") else row  # responses have no values
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from sys import maxsize
 
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, is_suspended
+from raftq_cluster.core.field_types import NEED_BYTES, WORKFLOW, OptionalFields, is_suspended
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import DeadChildren, Failures
@@ -100,7 +100,8 @@ def _values(machine: Machine, task: Task) -> list[Value]:
 def _size_bytes(machine: Machine, task: Task) -> int:
     fields = OptionalFields(*task.traits.optional)
     texts = (*_values(machine, task), task.traits.err, fields.headers, fields.key)
-    return sum(map(len, texts)) + LINK_BYTES * len(task.traits.after or ())
+    need_bytes = NEED_BYTES * len(fields.needs.split())
+    return sum(map(len, texts)) + need_bytes + LINK_BYTES * len(task.traits.after or ())
 
 
 def _stored_bytes(machine: Machine, task: Task) -> int:
@@ -219,6 +220,8 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
         (id_, dependent) for id_, dependents in links.dependents.items() for dependent in dependents
     }
     _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.traits.after or ()})
+    needs = [OptionalFields(*it.traits.optional).needs for it in tasks if not it.has_ended()]
+    _equal("needed tasks", links.needed, dict(Counter("".join(needs).split())))
     require(links.failures.keys() <= links.ended, "an export would lose a failure", links.failures)
     blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])

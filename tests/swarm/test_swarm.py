@@ -246,11 +246,25 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         4,
     ),
     "a stream holds its key": (
-        State.keep_for_readers,
+        State.keep,
         "self.free_key(task)",
         "pass",
         "a stream holds a key",
         4,
+    ),
+    "a needed result expires": (
+        State.keep,
+        "need_name(task) in self.links.needed",
+        "False",
+        "a needed task is collected",
+        16,
+    ),
+    "a failed child expires": (
+        State.keep,
+        "self.resumer_of(task) is not None",
+        "False",
+        "a needed task is collected",
+        118,
     ),
     "mail wakes no workflow": (
         State.post,

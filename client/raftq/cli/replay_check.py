@@ -7,9 +7,9 @@ and tries the new code on each: it decodes a job's arguments, and replays a work
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq import AsyncClient, Client, Task
 from raftq.app import adopt_client
@@ -21,13 +21,17 @@ from raftq.client.sync_client import run_on
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
+from raftq.jobs.job_state import DONE_SUFFIX
 from raftq.jobs.serialization.arguments import decode_custom
+from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX
 from raftq.wire.workflows import Entry
 from raftq.workflows import CodeChanged, Workflow
 from raftq.workflows.journal import read_journal
 
 READS_IN_FLIGHT: Final = 32  # of journals; one at a time, each workflow would cost a round trip
 PROGRESS_S: Final = 2.0
+
+Functions: TypeAlias = Mapping[str, JobFunction[Any, Any]]  # of the new code, by queue
 
 
 class QueueReplay(NamedTuple):
@@ -52,7 +56,7 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
         queues = {queue for app in apps for queue in functions_under(client, app.path)}
         total = sum(it.tasks for queue in queues for it in client.queues(exact=queue))
         progress = _Progress(invocation, total)
-        return [_replay_queue(client, it, functions.get(it), progress) for it in sorted(queues)]
+        return [_replay_queue(client, it, functions, progress) for it in sorted(queues)]
 
 
 class _Progress:
@@ -71,32 +75,36 @@ class _Progress:
 
 
 def _replay_queue(
-    client: Client, queue: str, function: JobFunction[Any, Any] | None, progress: _Progress
+    client: Client, queue: str, functions: Functions, progress: _Progress
 ) -> QueueReplay:
-    """Replay the jobs in a queue. ``function`` is None if the new code has no function for this queue."""
-    jobs = 0
+    """Replay the jobs of a function, which the new code may lack."""
+    jobs, function = 0, functions.get(queue)
     cannot_continue = {}
     for tasks in _unfinished(client, queue):
         has_journals = isinstance(function, Workflow)
         journals = run_on(client, partial(_journals, tasks)) if has_journals else {}
         for task in tasks:
-            if function is None:
-                cannot_continue[task.id] = "the code has no such function"
-            elif why := _mismatch(function, task, journals.get(task.id, [])):
-                cannot_continue[task.id] = why
+            if why := _mismatch(client, functions, task, journals.get(task.id, [])):
+                is_dead = task.queue != queue
+                cannot_continue[task.id] = f"after a requeue, {why}" if is_dead else why
         jobs += len(tasks)
         progress.add(len(tasks))
     return QueueReplay(queue, jobs, cannot_continue)
 
 
 def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:
-    """Yield the tasks of a queue, in batches of up to ``READS_IN_FLIGHT``."""
-    cursor = FIRST
-    while cursor:
-        page = client.page(queue, cursor)
-        for start in range(0, len(page.tasks), READS_IN_FLIGHT):
-            yield page.tasks[start : start + READS_IN_FLIGHT]
-        cursor = page.next
+    """Yield the tasks of a queue, and its workflows that can be requeued, in batches of up to ``READS_IN_FLIGHT``."""
+    for name in (queue, queue + DEAD_LETTER_QUEUE_SUFFIX):
+        cursor = FIRST
+        while cursor:
+            page = client.page(name, cursor)
+            tasks, cursor = page.tasks, page.next
+            if name != queue:
+                tasks = [
+                    it for it in tasks if it.kind == "workflow" and it.reason_code != "needs_fork"
+                ]
+            for start in range(0, len(tasks), READS_IN_FLIGHT):
+                yield tasks[start : start + READS_IN_FLIGHT]
 
 
 async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[Entry]]:
@@ -104,8 +112,14 @@ async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[En
     return {task.id: journal for task, journal in zip(tasks, journals, strict=True)}
 
 
-def _mismatch(function: JobFunction[Any, Any], task: Task, journal: list[Entry]) -> str:
-    """Return why the code could not continue a job or workflow, or ""."""
+def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Entry]) -> str:
+    """Return why the code could not continue a job or workflow, or the failed children that it resumes; or ""."""
+    function = functions.get(task.queue) or functions.get(
+        task.queue.removesuffix(DEAD_LETTER_QUEUE_SUFFIX).removesuffix(DONE_SUFFIX)
+    )
+    if function is None:
+        return "the code has no such function"
+    resumed: Sequence[str] = ()
 
     def decode(type_: Any, value: Any) -> Any:
         # The jobs among the arguments may have no results yet.
@@ -113,10 +127,14 @@ def _mismatch(function: JobFunction[Any, Any], task: Task, journal: list[Entry])
 
     try:
         if isinstance(function, Workflow):
-            function.check_journal(journal, task)
+            resumed = function.check_journal(journal, task)
         else:
             refuse_workflow(function, task)
             function.arguments.decode(task.value, decode)
     except (CodeChanged, TypeError) as error:
         return str(error)
+    for child in [it for id_ in resumed for it in client.tasks(id=id_)]:
+        entries = run_on(client, partial(read_journal, id_=child.id))
+        if why := _mismatch(client, functions, child, entries):
+            return f"in its child {child.id}, {why}"
     return ""

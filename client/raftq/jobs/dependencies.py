@@ -108,7 +108,7 @@ def _headers_of(ids: Sequence[str], tasks: Sequence[Task]) -> Headers:
 def _header_of(id_: str, task: Task | None) -> Mapping[str, Any]:
     if task is None:
         raise Reject(
-            f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= has expired"
+            f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= had expired at the enqueue"
         )
     if not task.queue.endswith(job_state.DONE_SUFFIX):
         raise Snooze(RECHECK_DELAY)

@@ -194,8 +194,8 @@ class Workflow(JobFunction[P, R_co]):
             raise
         return fields
 
-    def check_journal(self, entries: Sequence[wire.Entry], task: Task) -> None:
-        """Raise CodeChanged unless a worker with this code would continue the workflow with this journal and task."""
+    def check_journal(self, entries: Sequence[wire.Entry], task: Task) -> Sequence[str]:
+        """Return the ids of the failed children that this code would resume. Raise CodeChanged if it could not continue."""
         self._inspect_once()
         machine = Machine(self.body, task.id, task.key)
         try:
@@ -205,6 +205,7 @@ class Workflow(JobFunction[P, R_co]):
             # The jobs among the arguments may not have ended yet.
             if not machine.has_started() and job_state.JOBS not in job_state.header_of(task):
                 self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
+            return [command.resumes for command in machine.pending if command.resumes]
         finally:
             machine.close()
 

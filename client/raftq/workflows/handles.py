@@ -23,7 +23,7 @@ _MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signa
 
 
 class _Replayable(Protocol):
-    def check_journal(self, entries: list[wire.Entry], task: Task) -> None: ...
+    def check_journal(self, entries: list[wire.Entry], task: Task) -> object: ...
 
 
 class WorkflowHandle(Job[R_co]):

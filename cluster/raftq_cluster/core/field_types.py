@@ -35,6 +35,7 @@ LogName: TypeAlias = Annotated[str, ("journal", "inbox", "stream")]  # see ``log
 TrimmedLog: TypeAlias = Annotated[str, ("journal", "inbox")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
 NEEDS_RESULT: Final = "result"
+NEED_BYTES: Final = 200  # what each task in ``needs`` counts toward the store's size limit
 AfterNeeds: TypeAlias = Annotated[str, ("", "success", NEEDS_RESULT)]  # "" is any end
 ReasonCode: TypeAlias = Annotated[
     str,
@@ -70,6 +71,8 @@ class OptionalFields(NamedTuple):
     parent_stamp: Moment = 0  # that task's ``stamp``, until it has got the outcome; then 0
     stamp: Moment = 0  # tells a task that has had children from other tasks with its id
     admitted: bool = False  # the workflow counts toward its queue's limits; see ``State.admit``
+    needs: str = ""  # the tasks whose results it takes, each as "ID@CREATED "; see ``State.keep``
+    resumed_by: Moment = 0  # of a failed child workflow; see ``State.resumer_of``
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -81,6 +84,7 @@ _ADMITTED: Final = OptionalFields._fields.index("admitted")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
 _SUSPENDED: Final = OptionalFields._fields.index("suspended")
 _PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
+_NEEDS: Final = OptionalFields._fields.index("needs")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
@@ -119,6 +123,11 @@ def is_admitted(optional: Sequence[Any]) -> bool:
     return len(optional) > _ADMITTED and bool(optional[_ADMITTED])
 
 
+def needs_of(optional: Sequence[Any]) -> str:
+    """Return ``needs`` among the optional fields of a task."""
+    return optional[_NEEDS] if len(optional) > _NEEDS else ""
+
+
 def expires_ms_of(optional: Sequence[Any]) -> int:
     """Return ``expires_ms`` among the optional fields of a task, which must not be empty."""
     expires_ms: int = optional[0]
@@ -126,8 +135,9 @@ def expires_ms_of(optional: Sequence[Any]) -> int:
 
 
 def optional_bytes(optional: Sequence[Any]) -> int:
-    """Return how much the optional fields of a task add to the size of the store: its headers and its key."""
-    return len(headers_of(optional)) + len(key_of(optional))
+    """Return how much the optional fields of a task add to the size of the store: its headers, key and needs."""
+    need_bytes = NEED_BYTES * optional[_NEEDS].count(" ") if len(optional) > _NEEDS else 0
+    return len(headers_of(optional)) + len(key_of(optional)) + need_bytes
 
 
 def with_fields(optional: Sequence[Any], **fields: Any) -> OptionalTuple:

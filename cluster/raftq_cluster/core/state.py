@@ -46,7 +46,7 @@ from raftq_cluster.core.tables.groups import Group
 from raftq_cluster.core.tables.history import HistoryMarks
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
-from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure, JobLinks
+from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure, JobLinks, need_name
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
 from raftq_cluster.core.tables.offered_values import Holder, OfferedValues
@@ -87,6 +87,9 @@ MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's 
 # ``expired_leases`` stops at the most that a change can set, so that a worker can always write it back.
 HIGHEST_COUNT: Final = 2**31 - 1
 MAX_OUTCOME_CHARS: Final = 4_000  # of the error in a child's outcome
+# A task that outlasts its ``keep`` is examined again when its age has doubled, within these bounds.
+MIN_RECHECK_MS: Final = 60_000
+MAX_RECHECK_MS: Final = 3_600_000
 # How a cancelled task has ended, by its reason code, for the reasons of its dependents.
 _HOW_IT_ENDED: Final = {
     "expired": "has expired",
@@ -513,7 +516,7 @@ class State:
             self.history.attach_journal(self.logs[task.id])
 
     def collect_ready_task(self, queue: Queue) -> None:
-        """Delete the next ready task of a queue whose ``gc=`` is due, unless it is kept for the readers of its stream."""
+        """Delete the next ready task of a queue whose ``gc=`` is due, unless it must be kept."""
         if self.copies is not None:
             self.save_queue(queue)
         was_blocked = queue.has_overdue_task(self.now_ms)
@@ -523,7 +526,7 @@ class State:
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
-        if task.id in self.logs and self.keep_for_readers(task):
+        if (task.id in self.logs or task.traits.optional or self.links.needed) and self.keep(task):
             return
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
         self.mark(COLLECTED, task, "")
@@ -609,6 +612,26 @@ class State:
         )
         return parent if is_same else None
 
+    def resumer_of(self, task: Task) -> Task | None:
+        """Return the parent of a failed child workflow, as long as a requeue could resume the child from its journal.
+
+        That ends when the parent restarts, needs a fork, or ends, unless it is such a child itself.
+        """
+        fields = OptionalFields(*task.traits.optional)
+        parent = self.tasks.get(fields.parent) if fields.resumed_by else None
+        if parent is None or self._run_of(parent) != fields.resumed_by:
+            return None
+        own = OptionalFields(*parent.traits.optional)
+        can_continue = (
+            own.resumed_by != 0 if parent.has_ended() else own.reason_code != "needs_fork"
+        )
+        return parent if can_continue else None
+
+    def _run_of(self, parent: Task) -> int:
+        """Return a parent's stamp, changed by each restart."""
+        stamp: int = OptionalFields(*parent.traits.optional).stamp
+        return stamp + self.logs_of(parent.id).journal.start
+
     def _post_outcome(self, child: Task, has_succeeded: bool, result: bytes) -> None:
         """Post a child's end, and remove its link. After a failure, free its key so that the parent can try again."""
         fields, parent = OptionalFields(*child.traits.optional), self.parent_of(child)
@@ -620,6 +643,9 @@ class State:
         if child.has_ended():  # otherwise it is being deleted
             frees_key = not has_succeeded and fields.key != ""
             self.set_fields(child, parent_stamp=0, replaced=fields.replaced or frees_key)
+            can_resume = code == "failed" and child.traits.kind == WORKFLOW
+            if can_resume and parent is not None and not parent.has_ended():
+                self.set_fields(child, resumed_by=self._run_of(parent))
         if parent is not None:  # even if it has ended, because it can be requeued
             self.post(
                 parent,
@@ -765,13 +791,16 @@ class State:
         if key_of(task.traits.optional):
             self.set_fields(task, replaced=True)
 
-    def keep_for_readers(self, task: Task) -> bool:
-        """Delay the collection of a task that has a stream and has just ended, but free its key. Return whether so.
+    def keep(self, task: Task) -> bool:
+        """Delay the collection of a task that others need, or whose stream has just ended, but free its key. Return whether so.
 
         The task was taken from the ready ones. Its version and the time of its end stay the same.
         """
-        until_ms = task.modified + STREAM_KEEP_MS
-        if not (self.has_stream(task) and task.has_ended() and until_ms > self.now_ms):
+        until_ms = task.modified + STREAM_KEEP_MS if self.has_stream(task) else 0
+        if need_name(task) in self.links.needed or self.resumer_of(task) is not None:
+            age_ms = self.now_ms - task.modified
+            until_ms = self.now_ms + min(max(age_ms, MIN_RECHECK_MS), MAX_RECHECK_MS)
+        if not (task.has_ended() and until_ms > self.now_ms):
             return False
         self.free_key(task)
         self.uncount_contents(task)
@@ -949,6 +978,8 @@ class State:
         if task.id in self.logs:
             self._move_logs(task, queue)
         task.queue = queue
+        if task.traits.optional:
+            self.links.count_needs(task, 1)
         if task.traits.kind == WORKFLOW:
             self.workflows.add(task, self.logs_of(task.id).status)
         if task.traits.admitted:  # only in a restore or an import, because a move clears it
@@ -986,6 +1017,8 @@ class State:
             self.workflows.remove(task)
             if task.traits.admitted:
                 queue.count_admitted(task, -1)
+        if task.traits.optional:
+            self.links.count_needs(task, -1)
         if task.serial:
             queue.serials.pop(task.serial, None)
         queue.size -= 1

@@ -133,7 +133,7 @@ class Recorder:
 
 def _without_contents(mark: Mark) -> Mark:
     def bare(row: TaskRow) -> TaskRow:
-        optional = with_fields(row.optional, headers=b"")
+        optional = with_fields(row.optional, headers=b"", needs="")
         return row._replace(value=OMITTED, err=first_line(row.err), optional=optional)
 
     after = None if mark.after is None else bare(mark.after)

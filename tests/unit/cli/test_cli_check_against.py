@@ -130,3 +130,26 @@ def test_check_against_shows_progress_on_stderr(check, monkeypatch):
     monkeypatch.setattr(replay_check, "PROGRESS_S", 0)
     monkeypatch.setattr(replay_check, "READS_IN_FLIGHT", 1)
     assert check().err.splitlines() == [f"checked {n} of 4 unfinished jobs" for n in (1, 2, 3, 4)]
+
+
+@pytest.mark.parametrize("how", ["own", "child", "compensated"])
+@pytest.mark.parametrize("name", ["charge", "renamed"])
+def test_check_against_reports_dead_letter_that_a_requeue_could_not_resume(
+    check, jobs, monkeypatch, how, name
+):
+    code = """
+@app.workflow(attempts=1)
+def pay(flow, how: str) -> None:
+    if how == "child":
+        flow.child(pay, "own")
+    flow.options(name="charge", undo=str if how == "compensated" else None).step(str)
+    flow.step(int, "no number")
+"""
+    monkeypatch.setattr(app, "functions", dict(app.functions))
+    exec(code, {"app": app})
+    handle = app.functions["/shop/pay"].enqueue(how)
+    jobs.advance()
+    assert handle.status().state == "failed"
+    ran = check(("@app.job", code.replace("charge", name) + "@app.job"))
+    is_reported = name == "renamed" and how != "compensated"
+    assert (ran.code, handle.id in ran.out) == (2 * is_reported, is_reported), ran

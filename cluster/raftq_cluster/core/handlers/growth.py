@@ -12,8 +12,8 @@ from itertools import starmap
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import optional_bytes, owes_outcome
-from raftq_cluster.core.handlers import cancellation, mail, streams
+from raftq_cluster.core.field_types import NEED_BYTES, optional_bytes, owes_outcome
+from raftq_cluster.core.handlers import cancellation, job_links, mail, streams
 from raftq_cluster.core.log_records import ENTRY_BYTES, MAIL_BYTES
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
 from raftq_cluster.core.state import State
@@ -150,6 +150,7 @@ class _Tally:
             size_bytes += optional_bytes(insert.optional)
         if insert.options:
             size_bytes += LINK_BYTES * len(op.InsertOptions(*insert.options).after)
+            size_bytes += NEED_BYTES * len(job_links.needed_ids(insert))
         self.add(insert.queue, 1, size_bytes)
 
     def add_change(self, change: op.Change) -> None:

@@ -23,12 +23,14 @@ from typing import Final, TypeAlias
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import NEEDS_RESULT, OptionalFields
 from raftq_cluster.core.handlers import renumbering
 from raftq_cluster.core.handlers.cancellation import must_end
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of, unblock, unblocked_at_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
+from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, need_name
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of
 
@@ -86,6 +88,25 @@ def add_links(
             _link_changed(state, task, ids)
         rows[position] = task.row()
     return tuple(rows[:insert_count]), tuple(rows[insert_count:])
+
+
+def needed_ids(insert: op.Insert) -> Sequence[str]:
+    """Return the ids of the tasks whose results a new task takes."""
+    needs_results = OptionalFields(*insert[12]).after_needs == NEEDS_RESULT  # Insert.optional
+    return op.InsertOptions(*insert[-1]).after if needs_results else ()
+
+
+def add_needs(state: State, insert: op.Insert, hidden: Container[str]) -> None:
+    """Keep the results that a task which was just inserted takes, but no ``hidden`` task of another prefix."""
+    names = [
+        need_name(other) + " "
+        for other in [state.tasks[id_] for id_ in needed_ids(insert) if id_ in state.tasks]
+        if other.id not in hidden or prefix_of(other.queue.name) == prefix_of(insert[0])
+    ]
+    if names:
+        task = state.tasks[insert[1]]
+        state.set_fields(task, needs="".join(names))
+        state.links.count_needs(task, 1)
 
 
 def _link_inserted(

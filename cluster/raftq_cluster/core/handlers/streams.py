@@ -4,7 +4,7 @@ Only the holder emits. An emit says how many records its claim has added before,
 duplicates, and the holder need not read it first. ``State.begin_attempt`` starts that count, and marks the retry of a job.
 The holder of a workflow marks the retries of its steps, because only it knows which of them run again.
 
-A stream is never trimmed, so that a reader can resume anywhere. ``State.keep_for_readers`` keeps it after the task's end.
+A stream is never trimmed, so that a reader can resume anywhere. ``State.keep`` keeps it after the task's end.
 """
 
 from collections.abc import Container

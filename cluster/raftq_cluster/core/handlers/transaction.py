@@ -139,6 +139,8 @@ def _commit(state: State, checked: _Checked) -> Modified:
     if operation.more:
         inserted = parents.link(state, operation.inserts, inserted)
     if links:
+        for insert in [it for at, it in enumerate(requested.inserts) if at not in duplicates]:
+            job_links.add_needs(state, insert, hidden)
         inserted, changed = job_links.add_links(state, inserted, changed, links)
     state.history.attach_results(first_mark, results)
     inserted = _with_shown_claimants(inserted, operation.inserts, caller)

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
-from raftq_cluster.core.field_types import OptionalFields, key_of
+from raftq_cluster.core.field_types import OptionalFields, key_of, needs_of
 from raftq_cluster.core.outcomes import Done, Refused, TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import names_in
@@ -102,14 +102,15 @@ def _has(task: Task, prefix: str) -> bool:
 
 
 def _check_separable(state: State, task: Task, prefix: str) -> None:
-    """Raise if the move would separate a task from its parent, from one that it waits for, or from the queue of its key."""
-    for id_ in task.traits.after or ():
+    """Raise if the move would separate a task from its parent, from one that it needs, or from the queue of its key."""
+    needs = [] if task.has_ended() else needs_of(task.traits.optional).split()
+    for id_ in chain(task.traits.after or (), [name.rpartition("@")[0] for name in needs]):
         awaited = state.tasks.get(id_)
         if awaited is not None and _has(awaited, prefix) != _has(task, prefix):
             raise InseparableError(
                 f"the task {task.id} in {task.queue.name} waits for {id_} in {awaited.queue.name}"
             )
-    parent = state.parent_of(task)
+    parent = state.parent_of(task) or state.resumer_of(task)
     if parent is not None and _has(parent, prefix) != _has(task, prefix):
         raise InseparableError(
             f"the workflow {parent.id} in {parent.queue.name} waits for its child {task.id} in {task.queue.name}"

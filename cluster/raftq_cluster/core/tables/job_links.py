@@ -10,6 +10,7 @@ from heapq import heappop, heappush
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from raftq_cluster.core.field_types import needs_of
 from raftq_cluster.core.tables.queue import Task
 
 # 1 January 9900. A blocked task's arrival time is this plus the delay that applies once it is unblocked.
@@ -31,10 +32,15 @@ class Failure(NamedTuple):
     key: str
 
 
+def need_name(task: Task) -> str:
+    """Return a task's name in ``needs``. With only its id, a later task with that id would be kept too."""
+    return f"{task.id}@{task.created}"
+
+
 class JobLinks:
     """The dependents of each task id, sorted by their insertion numbers (``seq``)."""
 
-    __slots__ = ("_ended_heap", "budget", "dependents", "ended", "failures")
+    __slots__ = ("_ended_heap", "budget", "dependents", "ended", "failures", "needed")
 
     def __init__(self) -> None:
         self.dependents: dict[
@@ -46,6 +52,13 @@ class JobLinks:
         self.budget = 0  # how many links the current entry may still remove
         # For some ids in ``ended``, oldest first. Unlike ``dependents``, these two are stored in snapshots.
         self.failures: dict[str, list[Failure]] = {}
+        self.needed: dict[str, int] = {}  # by ``need_name``, how many unfinished tasks need a task
+
+    def count_needs(self, task: Task, sign: int) -> None:
+        """Add the ``needs`` of a task, unless it has ended; with a ``sign`` of -1, undo that."""
+        for name in () if task.has_ended() else needs_of(task.traits.optional).split():
+            if count := self.needed.pop(name, 0) + sign:
+                self.needed[name] = count
 
     def add(self, task: Task) -> None:
         """Register a task as a dependent of each id in its ``after``."""

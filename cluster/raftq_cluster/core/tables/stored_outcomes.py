@@ -122,7 +122,10 @@ def _stored_task(row: TaskRow, optional_count: int) -> Fields:
     )
     if not optional_count:
         return stored
-    return (*stored, *OptionalFields(*row.optional)._replace(headers=b"")[:optional_count])
+    return (
+        *stored,
+        *OptionalFields(*row.optional)._replace(headers=b"", needs="")[:optional_count],
+    )
 
 
 def unpack_outcome(kind: int, fields: Fields) -> Outcome:

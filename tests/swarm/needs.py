@@ -1,0 +1,140 @@
+"""Check that collection spares exactly the ended tasks that unfinished work needs, and frees their keys.
+
+The checker learns of needs from the accepted requests. Only after an import or a move does it ask the machine.
+"""
+
+from itertools import starmap
+from random import Random
+from typing import Any, Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, reason_code_of
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Collected, Modified, Outcome, TaskRow
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.permissions import READ, allows
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_lists import DELETED
+from tests.swarm.binding import HOLDER
+from tests.swarm.steps import Entry, is_finished, require
+
+_DONE: Final = "/a/done/gc=0"
+
+
+class NeedDrawer:
+    """It has random numbers of its own, so that other episodes stay as they are."""
+
+    def __init__(self, seed: int, machine: Machine) -> None:
+        self._pick: Any = Random(f"needs {seed}").choice
+        self._machine = machine
+
+    def entry(self) -> Entry:
+        """Insert a dependent or a child workflow, end or requeue a task, or collect."""
+        pick, tasks = self._pick, list(self._machine.tasks.values())
+        id_ = pick([task.id for task in tasks[-6:]] or ["a"])
+        fields = OptionalFields(keep_ms=1, key=pick(("", "", "x")), after_needs="result")
+        insert = op.Insert("/a", "", is_new_id=True, kind=WORKFLOW, optional=fields)
+        queue, err = pick(((_DONE, None), ("/a/err", "boom"), ("/a/err", "boom"), ("/a", "")))
+        code = pick(("failed", "failed", "needs_fork")) if err else ""
+        move = op.Change(id_, 0, queue, op.DELAY, err=err, reason_code=code)
+        modify = op.Modify(op.MODIFY, (), HOLDER)
+        child = insert._replace(options=op.InsertOptions(parent=id_))
+        operations = pick((
+            [modify._replace(inserts=[insert._replace(options=op.InsertOptions(after=(id_,)))])],
+            [op.Claim(op.CLAIM, (), "w1", ("/a",), 30_000, 3, False),
+             modify._replace(inserts=[child], more=op.More(appends=[op.Append(id_, 0, 0, b"1")]))],
+            [modify._replace(changes=[move])],
+            [op.Collect(op.COLLECT, _DONE, 3)],
+        ))  # fmt: skip
+        return Entry([operations], pick((2, 2, 60_000)))
+
+
+class NeedChecker:
+    """Call ``check`` after each operation. Tasks are objects here, because ids are reused."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+
+    def start_over(self) -> None:
+        """Take the needs from the machine, which has other tasks now."""
+        machine = self._machine
+        self._tasks = dict(machine.tasks)
+        self._results = [
+            (task, other.id, other.created)
+            for task in self._tasks.values()
+            for other in self._tasks.values()
+            if f"{other.id}@{other.created}" in OptionalFields(*task.traits.optional).needs.split()
+        ]
+        # By child: its parent, and where the parent's journal began when the child last ran.
+        self._parents = {
+            task: (parent, machine.logs_of(parent.id).journal.start)
+            for task in self._tasks.values()
+            if (parent := machine.parent_of(task) or machine.resumer_of(task))
+        }
+        # Those that may have failed for a parent which a later requeue revives.
+        self._unknown = {it for it in self._tasks.values() if _is_failed_child(it)}
+
+    def check(self, operation: Any, outcome: Outcome | None, before: dict[str, TaskRow]) -> None:
+        """Follow an operation, or the passing of time if it is None."""
+        machine = self._machine
+        if machine.import_progress is not None:
+            return
+        if isinstance(outcome, Modified) and operation[0] == op.MODIFY:
+            self._note_inserts(op.Modify(*operation), before)
+        for child, (parent, _) in list(self._parents.items()):
+            if child.id not in before or not is_finished(before[child.id]):
+                self._parents[child] = parent, machine.logs_of(parent.id).journal.start
+                if child.has_ended() and parent.has_ended():  # perhaps in the same operation
+                    del self._parents[child]
+                    self._unknown.add(child)
+        if isinstance(outcome, Collected):
+            for row in filter(is_finished, before.values()):
+                self._check_collection(self._tasks[row.id], row)
+        self._tasks = dict(machine.tasks)
+
+    def _note_inserts(self, modify: op.Modify, before: dict[str, TaskRow]) -> None:
+        tasks, grants = self._machine.tasks, op.header_of(modify).grants
+        for insert in starmap(op.Insert, modify.inserts):
+            task, options = tasks.get(insert.id), op.InsertOptions(*insert.options)
+            if task is None or task is self._tasks.get(insert.id):  # a duplicate
+                continue
+            if options.parent in tasks:
+                self._parents[task] = tasks[options.parent], 0
+            needs_results = OptionalFields(*insert.optional).after_needs == "result"
+            for other in [tasks[it] for it in options.after if needs_results and it in tasks]:
+                old = before.get(other.id)
+                is_visible = grants is None or old is None or allows(grants, READ, old.queue)
+                if is_visible or prefix_of(other.queue.name) == prefix_of(insert.queue):
+                    self._results.append((task, other.id, other.created))
+
+    def _is_needed(self, task: Task, *, was: bool = False) -> bool:
+        """With ``was``, a parent counts even if this collection has deleted it."""
+        users = [user for user, *which in self._results if which == [task.id, task.created]]
+        if any(user.pos != DELETED and not user.has_ended() for user in users):
+            return True
+        if task not in self._parents or not _is_failed_child(task):
+            return False
+        parent, start = self._parents[task]
+        if parent.pos == DELETED:
+            return was and self._tasks.get(parent.id) is parent
+        if self._machine.logs_of(parent.id).journal.start != start:
+            return False
+        if parent.has_ended():
+            return _is_failed_child(parent) and (was or self._is_needed(parent))
+        return reason_code_of(parent.traits.optional) != "needs_fork"
+
+    def _check_collection(self, task: Task, row: TaskRow) -> None:
+        if task.pos == DELETED:
+            require(not self._is_needed(task), "a needed task is collected", row)
+        elif task.at != row.at and not self._machine.has_stream(task):
+            is_needed = task in self._unknown or self._is_needed(task, was=True)
+            require(is_needed, "a task outlasts its keep for nothing", row)
+            fields = OptionalFields(*row.optional)
+            holder = self._machine.task_keys.latest(fields.key_queue, fields.key)
+            require(holder is not task, "a needed task holds its key", row)
+
+
+def _is_failed_child(task: Task) -> bool:
+    fields = OptionalFields(*task.traits.optional)
+    has_failed = bool(fields.parent and fields.cancelled) and fields.reason_code == "failed"
+    return has_failed and task.has_ended() and task.traits.kind == WORKFLOW
