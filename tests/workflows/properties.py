@@ -11,7 +11,7 @@ from random import Random
 import msgspec
 
 from raftq.wire.workflow_api import WorkflowReport
-from raftq.wire.workflows import Failed, decode_entry
+from raftq.wire.workflows import Cancel, Failed, decode_entry
 from raftq.workflows.machine import Machine
 from tests.workflows.programs import Program, World, app_of, generate, signal_value, with_undos
 from tests.workflows.releases import Deploys
@@ -69,6 +69,10 @@ def _check_attempts_and_undos(program: Program, run: Run) -> int:
     assert state in ("finished", "cancelled"), run.reports
     assert max(run.world.starts.values(), default=1) == 1, run.world.starts
     _check_ended_report(run.reports[-1])
+    is_requested = any(isinstance(it, Cancel) for entry in run.journal for it in entry.events)
+    # A cleanup that fails replaces the cancellation with its own error, which the body catches.
+    if is_requested and all(node.kind != "finally" for node in program.root.walk()):
+        assert state == "cancelled", "a cancellation was acknowledged and lost"
     undos = {-label for label in run.world.successes if label < 0}
     assert undos <= run.world.successes.keys(), "a step was undone that has not succeeded"
     if state == "cancelled":

@@ -9,7 +9,8 @@ notes say (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may
 dropped, and a *placeholder* stands for one that the code lacks.
 
 A cancellation is *held* until all work that may have begun has ended, and the body has its results. Otherwise a payment
-could succeed while the body believes that there is nothing to refund.
+could succeed while the body believes that there is nothing to refund. If the body has returned by then, the workflow is
+cancelled nevertheless, as its sender was told.
 """
 
 import asyncio
@@ -395,6 +396,9 @@ class Machine:
     def _has_failed(self) -> bool:
         return self.outcome is not None and self.outcome.state == "failed"
 
+    def _has_succeeded(self) -> bool:
+        return self.outcome is not None and self.outcome.state in ("finished", "restarted")
+
     def is_over(self) -> bool:
         """Return whether the body, the work that it has begun, and the undos have ended."""
         return self.outcome is not None and not (self.loop.tasks or self.open or self.pending)
@@ -619,10 +623,15 @@ class Machine:
                 raise
             self.outcome = self._outcome_of(only_error(error))
             self._body_error = self.outcome.value if self._has_failed() else None
-        has_succeeded = self.outcome.state in ("finished", "restarted")
-        await self._drain(has_succeeded)
+        await self._clean_up()
+
+    async def _clean_up(self) -> None:
+        await self._drain()
         try:
-            await self.compensate(only_dropped=has_succeeded)
+            if self._has_succeeded():
+                await self.compensate(only_dropped=True)
+            if not self._has_succeeded():  # also if it was cancelled meanwhile
+                await self.compensate()
         except Exception as error:  # noqa: BLE001 - it becomes the workflow's error
             self.outcome = Outcome("failed", error)
 
@@ -639,14 +648,14 @@ class Machine:
             return Outcome("restarted", error.args[0])
         return Outcome("failed", error)
 
-    async def _drain(self, has_succeeded: bool) -> None:
+    async def _drain(self) -> None:
         """Cancel the other tasks, as ``asyncio.run`` does. Wait for the commands, so a missing ``await`` loses none."""
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
                 task.cancel()
             await asyncio.wait(others)
         for command in [*self.pending, *self.open.values()]:
-            if not has_succeeded or command.kind == "timer":
+            if not self._has_succeeded() or command.kind == "timer":
                 command.cancel()
         self._is_draining = True
         await self._until(lambda: not (self.pending or self.open))
@@ -815,7 +824,12 @@ class Machine:
         self._is_cancel_delivered = True
         if self.outcome is None:
             self._main.cancel()
-        for command in [*self._stopped, *(self.open.values() if self._is_draining else ())]:
+        elif self._has_succeeded() and self._overflow is None:
+            self.outcome = Outcome("cancelled")
+            if self._main.done():
+                self._main = self.loop.create_task(self._clean_up())
+        unawaited = [*self.pending, *self.open.values()] if self._is_draining else []
+        for command in [*self._stopped, *unawaited]:
             command.cancel()
 
 

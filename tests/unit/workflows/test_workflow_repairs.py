@@ -7,7 +7,7 @@ from tests.unit.workflows.test_workflow_compatibility import deploy, pass_an_hou
 from tests.unit.workflows.test_workflow_forks import Shop, run
 
 import raftq
-from raftq.workflows import endings
+from raftq.workflows import endings, runner
 
 
 @pytest.fixture
@@ -351,9 +351,10 @@ def test_requeue_resumes_failed_child_workflows_at_their_failed_step(jobs, log, 
     assert len({it for it in log if it != "repaired"}) == 3  # the step has kept its key
 
 
-def test_requeue_starts_no_child_again_whose_journal_is_no_longer_kept(jobs, log, nested):
+def test_requeue_starts_no_child_again_that_was_deleted(app, jobs, log, nested):
     handle = nested.enqueue()
-    jobs.advance("2h")
+    jobs.advance()
+    app.client.delete(*app.client.tasks("/shop/parcel/done/gc=0"))
     log.append("repaired")
     handle.requeue()
     jobs.advance()
@@ -394,3 +395,26 @@ def test_requeue_is_refused_if_the_failed_child_cannot_be_resumed(app, jobs, mon
     jobs.advance()
     with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
         handle.requeue()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("how", ["noticed", "unnoticed", "timeout"])
+def test_cancel_during_the_last_step_compensates(app, jobs, shop, monkeypatch, how, restarts):
+    monkeypatch.setattr(runner, "POLL_S", 60 if how == "unnoticed" else 0)
+
+    def ship() -> None:
+        if how != "timeout":
+            assert handle.cancel()
+        jobs.queue.clock.jump(4_000)
+
+    @app.workflow(timeout="3s" if how == "timeout" else None)
+    async def order(flow) -> None:
+        await flow.options(undo=shop.undo).step(shop.call, "charge")
+        await flow.step(ship)
+        if restarts:
+            flow.restart()
+
+    handle = order.enqueue()
+    jobs.advance("5s")
+    assert (handle.status().state, shop.names) == ("cancelled", ["charge", "undo charge"])
+    handle.check()

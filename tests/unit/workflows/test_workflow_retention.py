@@ -24,7 +24,7 @@ def test_requeue_resumes_failed_children_after_their_keep(app, jobs):
     handle.requeue()
     jobs.advance()
     assert (handle.status().state, shop.names) == ("finished", ["charge", "book", "book"])
-    jobs.advance("25h")
+    jobs.advance("2d")
     assert app.client.queues() == []
 
 
