@@ -64,9 +64,13 @@ class Deliveries:
 
     def release(self, tag: str, delay: Duration = 0, *, was_started: bool = True) -> None:
         """Release the task. If work on it never began and this was its first claim, the claim is not counted."""
-        self._settle(
-            tag, lambda task: task.change(delay=delay) if was_started else task.unclaim(delay=delay)
-        )
+
+        def change(task: Task) -> Change:
+            # A task that counts as claimed no longer expires, and ``rpc://`` releases each result that it has polled.
+            is_counted = was_started and not task.expires_ms
+            return task.change(delay=delay) if is_counted else task.unclaim(delay=delay)
+
+        self._settle(tag, change)
 
     def dead_letter(self, tag: str, err: str) -> None:
         """Move the task to its dead-letter queue."""

@@ -88,10 +88,11 @@ def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress."""
     from raftq.jobs.job_state import queue_of_function
     from raftq.jobs.serialization.header import read_header
+    from raftq.wire.jobs import FUNCTION_HEADER
 
     return {
         "id": task.id,
-        "function": queue_of_function(task.queue),
+        "function": task.headers.get(FUNCTION_HEADER) or queue_of_function(task.queue),
         "arguments": _arguments_of(task),
         "attempt": task.attempt,
         "progress": read_header(task.value).progress,

@@ -371,8 +371,10 @@ class _LoopThread:
 
 
 def _are_threads_greenlets() -> bool:
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and monkey.is_module_patched("threading")
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        return True
+    return eventlet is not None and eventlet.is_monkey_patched("thread")
 
 
 def _after_fork_in_child() -> None:

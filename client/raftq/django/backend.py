@@ -15,9 +15,10 @@ The tasks framework is part of Django 6. For earlier versions, the package ``dja
 import json
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Final, TypeAlias
 
@@ -30,10 +31,11 @@ from django.utils.module_loading import autodiscover_modules
 
 from raftq.app import App
 from raftq.errors import JobNotFound, NotFound
-from raftq.jobs import Job, JobFunction, current_job
+from raftq.jobs import JobFunction, current_job
 from raftq.jobs.definition import inline_runner
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.serialization.header import read_header
+from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject
 from raftq.worker.loop_calls import run_in_worker_loop
@@ -143,7 +145,7 @@ class RaftqBackend(BaseTaskBackend):
     ``OPTIONS`` can have ``url`` and ``path``, as for :class:`raftq.App`, and the options of ``@app.job``, such as
     ``attempts``. If ``database`` is the alias of the PostgreSQL database in which raftq stores its tasks, tasks are
     enqueued in that database's transactions. With ``bind_queues``, a task runs only in the queue and on the backend
-    that its ``@task`` names.
+    that its ``@task`` names. If ``enqueue_on_commit`` is false, tasks do not wait for other transactions.
     """
 
     supports_defer = True
@@ -164,7 +166,7 @@ class RaftqBackend(BaseTaskBackend):
 
     def _new_app(self) -> App:
         options = {"keep": "1d", "order": "priority"} | self.options
-        for own in ("database", "bind_queues"):  # what is left below goes to app.job
+        for own in ("database", "bind_queues", "enqueue_on_commit"):  # the rest goes to app.job
             options.pop(own, None)
         app = App(options.pop("path", f"/django/{self.alias}"), options.pop("url", None))
         for name in sorted(self.queues):
@@ -174,6 +176,8 @@ class RaftqBackend(BaseTaskBackend):
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> TaskResult:
         """Enqueue a task. When the call returns, a majority of the nodes has it on disk.
 
+        In ``atomic()``, the task is enqueued at the commit, which raises any RaftqError, and not after a rollback.
+
         Raises:
             InvalidTask: the backend does not run such a task.
             TypeError: the arguments cannot be encoded as JSON.
@@ -181,7 +185,19 @@ class RaftqBackend(BaseTaskBackend):
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
         function, job_args = self._prepare(task, args, kwargs)
-        return self._signal_enqueued(function.enqueue(*job_args), job_args)
+        job, insert = function.prepare(job_args, {})
+        insert = replace(insert, headers={FUNCTION_HEADER: task.module_path})
+        result = self._build_result(job.known_id, job_args)
+
+        def send() -> None:
+            function._enqueue_prepared(job, insert)  # noqa: SLF001 - not for users
+            task_enqueued.send_robust(type(self), task_result=result)
+
+        if self.options.get("enqueue_on_commit", True):
+            _after_commit(send, unless_in=self.options.get("database"))
+        else:
+            send()
+        return result
 
     def _prepare(
         self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
@@ -220,11 +236,6 @@ class RaftqBackend(BaseTaskBackend):
             f"with bind_queues, {reference.path} runs only in the queue {declared.queue_name}"
             f" of the backend {declared.backend}"
         )
-
-    def _signal_enqueued(self, job: Job[Any], job_args: _Arguments) -> TaskResult:
-        result = self._build_result(job.id, job_args)
-        task_enqueued.send_robust(type(self), task_result=result)
-        return result
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the state of a task, by the id that ``enqueue`` returned.
@@ -352,6 +363,22 @@ class RaftqBackend(BaseTaskBackend):
 
     def _now(self) -> datetime:
         return _to_datetime(self.app.client.clock.time_ms())
+
+
+def _after_commit(action: Callable[[], None], *, unless_in: str | None) -> None:
+    """Call ``action`` when all open transactions have committed; at once if the database ``unless_in`` has one."""
+    waiting = {one.alias for one in connections.all(initialized_only=True) if one.in_atomic_block}
+
+    def on_commit(alias: str) -> None:
+        waiting.discard(alias)
+        if not waiting:
+            action()
+
+    if not waiting or unless_in in waiting:
+        action()
+    else:
+        for alias in waiting:
+            connections[alias].on_commit(partial(on_commit, alias))
 
 
 def _as_json(value: Any) -> Any:

@@ -210,7 +210,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """The same as :meth:`aenqueue`, for programs without an event loop."""
-        job, insert = self.prepare(args, kwargs)
+        return self._enqueue_prepared(*self.prepare(args, kwargs))
+
+    def _enqueue_prepared(self, job: Job[R_co], insert: Insert) -> Job[R_co]:
         with self.app.around_enqueue(job, insert):
             sending = self._dispatch(job, insert, is_async=False)
             if sending is not None and isawaitable(sending):

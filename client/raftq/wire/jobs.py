@@ -22,6 +22,7 @@ from raftq.wire.documents import (
 from raftq.wire.queues import Queue, QueueSort, QueuesTotal
 
 MAX_IDS: Final = 1_000  # in one request
+FUNCTION_HEADER: Final = "function"  # the task header that names a function in a shared queue
 ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
 
 StateFilter: TypeAlias = Literal["", JobState]

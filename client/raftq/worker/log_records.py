@@ -8,6 +8,8 @@ import logging
 from functools import cache
 from typing import Any, Final
 
+from raftq.wire.jobs import FUNCTION_HEADER
+from raftq.wire.printable import printable
 from raftq.worker.contexts import running_task
 
 _NO_JOB: Final = {"raftq_job_id": "-", "raftq_function": "-", "raftq_attempt": 0}
@@ -23,7 +25,7 @@ def add_job_to_log_records() -> None:
         fields = vars(record)
         fields.update(_NO_JOB)
         if (task := running_task.get()) is not None:
-            function = task.queue.rpartition("/")[2]
+            function = printable(task.headers.get(FUNCTION_HEADER) or task.queue.rpartition("/")[2])
             fields.update(
                 raftq_job_id=task.id, raftq_function=function, raftq_attempt=task.attempt + 1
             )

@@ -14,6 +14,7 @@ from typing import Any, Final
 from raftq.model.tasks import Change, Task
 from raftq.transport.clock import Clock
 from raftq.wire.durations import MINUTE_MS, format_duration
+from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
 from raftq.worker.completions import Completion
@@ -29,6 +30,11 @@ _log = logging.getLogger("raftq.worker")
 
 def _format_delay(ms: int) -> str:
     return f"{ms / 1_000:g} s" if ms < MINUTE_MS else format_duration(ms)
+
+
+def _origin(task: Task) -> str:
+    function = task.headers.get(FUNCTION_HEADER)
+    return f"{task.queue} ({printable(function)})" if function else task.queue
 
 
 def _exc_info(error: BaseException, *, is_retried: bool) -> Any:
@@ -90,7 +96,7 @@ class TaskLog:
 
     def committed(self, completion: Completion, took_s: float) -> None:
         """Log a successful commit that has retried, released or cancelled the task, or moved it after an error."""
-        name = f"task {self.task.id} of {self.task.queue}"
+        name = f"task {self.task.id} of {_origin(self.task)}"
         if completion.kind == "lost":  # ``Replacement.completion`` counts a cancelled task as lost
             text = "%s was cancelled, and its function has ended"
             self(logging.INFO, text, name, seconds=took_s)
@@ -175,7 +181,7 @@ class DoneLog:
         if self._lines <= LINES_PER_S or _log.isEnabledFor(logging.DEBUG):
             task, took_s = log.task, now_s - began_s
             text = "task %s of %s done in %.3f s"
-            log(logging.INFO, text, task.id, task.queue, took_s, seconds=round(took_s, 6))
+            log(logging.INFO, text, task.id, _origin(task), took_s, seconds=round(took_s, 6))
         else:
             self._omitted = 1
             self._summary_task = asyncio.create_task(self._log_omitted_soon())

@@ -223,6 +223,18 @@ def test_celery_task_of_killed_worker_goes_to_another(
     shop.app.control.cancel_consumer("doomed", destination=[worker.name])
 
 
+def test_celery_gevent_worker_sends_tasks_and_knows_earlier_revocations(
+    shop: ModuleType, node: NodeProcess, tmp_path: Path
+) -> None:
+    revoked = shop.add.apply_async((1, 2), queue="green")
+    revoked.revoke()
+    flags = ("--queues", "green", "--pool", "gevent", "--without-mingle")
+    with CeleryWorker(node.text_url, tmp_path, "green", *flags) as green:
+        steps = shop.add.s(1, 2).set(queue="green") | shop.add.s(4).set(queue="green")
+        assert steps.delay().get(timeout=SOON_S) == 7
+        assert "Discarding revoked task" in green.log()
+
+
 def test_celery_warm_shutdown_finishes_task_and_starts_no_other(
     shop: ModuleType, client: raftq.Client, node: NodeProcess, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ from celery import Celery, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.utils.functional import regen
+from kombu.exceptions import OperationalError
 from tests.support.client.backlog_import import run_import
 
 import raftq
@@ -170,6 +171,33 @@ def bodies(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return sent
 
 
+def test_chord_that_is_sent_again_sends_its_body_again(backend, bodies):
+    one = backend()
+    for parts in ("abc", "ab"):
+        one.apply_chord(("g", []), body=None)
+        one.set_chord_size("g", 2)
+        if "c" in parts:
+            one.add_to_chord("g", None)
+        for index, part in enumerate(parts):
+            end_part(one, part, index)
+    assert bodies == [["A", "B", "C"], ["A", "B"]]
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_get_reports_each_state_once_and_calls_then(backend, is_group):
+    one = backend()
+    result = one.app.AsyncResult("t", backend=one)
+    one.app._backend = one
+    if is_group:
+        result = one.app.GroupResult("g", [result])
+    updates = iter([(1, "PROGRESS"), (1, "PROGRESS"), (2, "PROGRESS"), (3, states.SUCCESS)])
+    one._sleep = lambda _seconds: one.store_result("t", *next(updates))
+    seen = []
+    result.then(lambda _result: seen.append("then"))
+    result.get(timeout=5, on_message=lambda meta: seen.append(meta["result"]))
+    assert seen == [1, 2, 3, "then"]
+
+
 def test_chord_sends_its_body_after_result_expires(backend, cluster, clock, bodies):
     one = backend(result_expires=3_600)
     one.set_chord_size("g", 2)
@@ -228,7 +256,7 @@ def test_chord_fails_if_results_exceed_read_limit(backend, monkeypatch, size, is
     monkeypatch.setattr(chords, "MAX_PARTS", 2)
     sent, failures = [], []
     one = backend()
-    monkeypatch.setattr(one.app.amqp, "_retry_publish", lambda _send, given: sent.append(given))
+    monkeypatch.setattr("celery.canvas.Signature.delay", lambda _body, given: sent.append(given))
     monkeypatch.setattr(one, "chord_error_from_stack", lambda _body, error: failures.append(error))
     one.set_chord_size("g", size)
     for index in range(size):
@@ -269,14 +297,14 @@ def test_chord_started_in_redis_completes_in_raftq(backend, cluster, redis_serve
     assert backend().get_result("first") == "result 0"
 
 
-def test_wait_for_raises_error_of_earlier_task(backend):
+def test_wait_for_pending_raises_error_of_earlier_task(backend):
     def look_at_earlier_tasks() -> None:  # as AsyncResult.get does
         raise LookupError("the reason")
 
     one = backend()
     one.store_result("body", ChordError("Dependency part raised it"), states.FAILURE)
     with pytest.raises(LookupError, match="the reason"):
-        one.wait_for("body", on_interval=look_at_earlier_tasks)
+        one.wait_for_pending(one.app.AsyncResult("body"), on_interval=look_at_earlier_tasks)
 
 
 def test_apply_chord_does_not_consume_lazy_results(backend):
@@ -289,9 +317,19 @@ def test_apply_chord_does_not_consume_lazy_results(backend):
 
 def test_chord_fails_if_results_are_too_large_for_body(backend, monkeypatch):
     one, failures = backend(), []
-    monkeypatch.setattr(one.app.amqp, "_retry_publish", Mock(side_effect=raftq.TooLarge("2 MB")))
+    monkeypatch.setattr("celery.canvas.Signature.delay", Mock(side_effect=raftq.TooLarge("2 MB")))
     monkeypatch.setattr(one, "chord_error_from_stack", lambda _body, error: failures.append(error))
     one.set_chord_size("g", 1)
     request = SimpleNamespace(id="a", group="g", group_index=0, chord=one.app.signature("body"))
     one.on_chord_part_return(request, states.SUCCESS, 1)
     assert [type(error) for error in failures] == [ChordError]
+
+
+def test_chord_sends_its_body_after_an_outage(backend, monkeypatch):
+    one, delay = backend(), Mock(side_effect=[OperationalError("no node"), None])
+    monkeypatch.setattr("celery.canvas.Signature.delay", delay)
+    one._sleep = Mock()
+    one.set_chord_size("g", 1)
+    request = SimpleNamespace(id="a", group="g", group_index=0, chord=one.app.signature("body"))
+    one.on_chord_part_return(request, states.SUCCESS, 1)
+    assert delay.call_count == 2

@@ -7,10 +7,12 @@ import select
 import socket
 from collections.abc import Iterator
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import kombu
 import msgspec
 import pytest
+from celery import Celery
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import DecodeError, OperationalError
 
@@ -106,11 +108,12 @@ def test_publish_caches_absent_bindings_for_events(connection, monkeypatch):
 def test_messages_arrive_by_priority_then_fifo(connection, client):
     jobs = Queue("jobs")
     producer = Producer(connection)
-    for number, priority in enumerate((0, 5, 0, 5)):
+    for number, priority in enumerate((10, 100, 10, 100)):
         producer.publish(number, routing_key="jobs", priority=priority, declare=[jobs])
     assert [message.payload for message in receive(connection, jobs, count=4)] == [1, 3, 0, 2]
 
 
+@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="needs kombu 5.7")
 def test_producer_batch_is_atomic(connection, client):
     producer = connection.Producer()
     with producer.batch():
@@ -302,10 +305,66 @@ def test_check_celery_task_accepts_null_embed():
     check_celery_task(TASK, [[2, 2], {}, None])
 
 
-def test_shared_client_rejects_greenlets_and_suggests_threads(monkeypatch):
-    monkeypatch.setattr(layout, "detect_environment", lambda: "gevent")
-    with pytest.raises(raftq.MisuseError, match="gevent: start the worker with --pool threads"):
-        layout.shared_client("raftq://nowhere")
+def test_transport_refuses_global_keyprefix(cluster):
+    with pytest.raises(raftq.MisuseError, match=r"global_keyprefix.*raftq://HOST:PORT/prod$"):
+        Connection("raftq://", transport_options={"global_keyprefix": "prod:"}).connect()
+
+
+def test_transport_warns_once_about_each_setting_that_it_ignores(cluster, caplog):
+    options = {"visibility_timeout": 60, "lease": "5s", "max_retries": 1}
+    jobs = Queue("jobs", max_length=5, max_priority=9, consumer_arguments={"x-priority": 1})
+    replies = Queue("replies", auto_delete=True, expires=10, message_ttl=5)
+    for _ in range(2):
+        with Connection("raftq://", transport_options=options, ssl=True) as connection:
+            receive(connection, jobs, replies, count=0)
+    assert caplog.messages == [
+        "raftq ignores the transport option visibility_timeout",
+        "raftq ignores the setting broker_use_ssl: for TLS, use raftqs:// and RAFTQ_CA",
+        "raftq ignores the queue argument x-max-length",
+        "raftq ignores the consumer argument x-priority",
+    ]
+
+
+@pytest.mark.parametrize("passive", [False, True])
+def test_queue_declare_counts_ready_messages(connection, passive):
+    for headers in ({}, {}, {"eta": "2999-01-01T00:00:00+00:00"}):
+        connection.Producer().publish("hello", routing_key="jobs", headers=headers)
+    assert connection.default_channel.queue_declare("jobs", passive=passive).message_count == 2
+
+
+def test_queue_declare_needs_no_permission_to_read(connection, monkeypatch):
+    monkeypatch.setattr(raftq.Client, "queues", Mock(side_effect=raftq.PermissionDenied("read")))
+    connection.default_channel.queue_declare("jobs")
+    with pytest.raises(raftq.PermissionDenied):
+        connection.default_channel.queue_declare("jobs", passive=True)
+
+
+def test_rpc_result_expires_but_its_task_does_not(client, monkeypatch):
+    with Celery(broker="raftq://localhost/rpc", backend="rpc://", set_as_current=False) as app:
+        monkeypatch.setattr("celery._state._tls.current_app", app)
+        app.conf.result_expires = 120
+        sent = app.send_task("shop.add")
+        request = SimpleNamespace(reply_to=app.backend.oid, correlation_id=sent.id, children=[])
+        app.backend.store_result(sent.id, 3, "STARTED", request=request)
+        (task,), (reply,) = client.peek("/rpc/celery"), client.peek(f"/rpc/{request.reply_to}")
+        assert (task.expires_ms or None, reply.expires_ms) == (None, 120_000)
+        assert task.headers == {"function": "shop.add"}
+        assert sent.state == "STARTED"
+        app.pool.force_close_all()
+    assert client.task(reply.id).claims == 0  # or it would no longer expire
+
+
+def test_drain_events_delivers_commands_before_tasks(connection):
+    received = []
+    for name in ("jobs", "worker.celery.pidbox"):
+        channel = connection.channel()
+        channel.basic_consume(name, True, lambda message: received.append(message.payload), name)
+        connection.Producer().publish(name, routing_key=name)
+        wakeups = connection.transport.open_wakeup_socket()
+        assert select.select([wakeups], [], [], WAIT_S)[0]
+        wakeups.recv(100)
+    connection.drain_events(timeout=WAIT_S)
+    assert received == ["worker.celery.pidbox"]
 
 
 @pytest.mark.parametrize(

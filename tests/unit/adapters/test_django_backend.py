@@ -13,17 +13,22 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
 from django.utils.functional import lazy
 
 if not settings.configured:  # before the first @task
     settings.configure(
+        DATABASES={
+            alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+            for alias in ("default", "other")
+        },
         TASKS={
             "default": {
                 "BACKEND": "raftq.django.RaftqBackend",
                 "QUEUES": ["default", "mails"],
                 "OPTIONS": {"path": "/site", "attempts": 2},
             }
-        }
+        },
     )
 
 if django.VERSION >= (6,):
@@ -36,6 +41,7 @@ else:
     from django_tasks.signals import task_finished, task_started
 
 import raftq
+from raftq.cli.documents import job_document
 from raftq.client.sync_client import run_on
 from raftq.django import RaftqBackend
 from raftq.django.backend import MAX_WORKER_CHARS, RUNS
@@ -44,6 +50,8 @@ from raftq.jobs.job_state import PROGRESS, base_value
 from raftq.model.values import encode_value
 from raftq.testing.jobs import InMemoryApp
 from raftq_cluster.core.handlers.growth import CHANGE_BYTES_FREE
+
+pytestmark = pytest.mark.filterwarnings("ignore:Accessing the database during app initialization")
 
 HERE = sys.modules[__name__]
 seen: list[Any] = []
@@ -82,6 +90,41 @@ def jobs() -> Iterator[InMemoryApp]:
     seen.clear()
     with InMemoryApp(task_backends["default"].app) as jobs:
         yield jobs
+
+
+@pytest.mark.parametrize("inner", ["default", "other"])
+@pytest.mark.parametrize("rollback", ["none", "inner", "outer"])
+def test_enqueue_waits_for_every_open_transaction(
+    jobs: InMemoryApp, inner: str, rollback: str
+) -> None:
+    with transaction.atomic():
+        with transaction.atomic(inner):
+            result = echo.enqueue()
+            transaction.set_rollback(rollback == "inner", inner)
+        jobs.advance()
+        assert seen == []
+        transaction.set_rollback(rollback == "outer")
+    jobs.advance()
+    assert len(seen) == (rollback == "none")
+    if seen:
+        assert echo.get_result(result.id).status == TaskResultStatus.SUCCESSFUL
+
+
+def test_enqueue_on_commit_can_be_disabled(jobs: InMemoryApp, monkeypatch) -> None:
+    monkeypatch.setitem(task_backends["default"].options, "enqueue_on_commit", False)
+    with transaction.atomic():
+        echo.enqueue()
+        transaction.set_rollback(True)
+    jobs.advance()
+    assert len(seen) == 1
+
+
+def test_logs_and_job_lists_name_the_task(jobs: InMemoryApp, caplog) -> None:
+    result = fail.enqueue()
+    jobs.advance()
+    assert f"of /site/mails ({fail.module_path}) failed" in caplog.text
+    stored = task_backends["default"].app.client.task(result.id)
+    assert job_document(stored)["function"] == fail.module_path
 
 
 def test_enqueue_passes_task_the_arguments_shown_in_result(jobs: InMemoryApp) -> None:

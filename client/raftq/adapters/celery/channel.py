@@ -19,26 +19,28 @@ from queue import Empty
 from typing import Any, Final, Protocol, TypeVar
 
 from amqp.protocol import queue_declare_ok_t
+from celery import current_app
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 
 from raftq.adapters.celery.bindings import Binding, Bindings, HeldBinding
 from raftq.adapters.celery.feed import Feed, Source
-from raftq.adapters.celery.layout import Location
-from raftq.adapters.celery.messages import Message, check_celery_task, insert_of
+from raftq.adapters.celery.layout import Location, warn_ignored
+from raftq.adapters.celery.messages import Message, check_celery_task, insert_of, is_rpc_reply
 from raftq.adapters.celery.messages import Message as Payload
-from raftq.adapters.celery.queues import count_waiting, purge
+from raftq.adapters.celery.queues import count_ready, count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, run_on
-from raftq.errors import RaftqError
+from raftq.errors import PermissionDenied, RaftqError
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
 
 R = TypeVar("R")
 
-REMOTE_CONTROL_SUFFIX: Final = ".pidbox"  # of the exchange for Celery's remote control commands
+REMOTE_CONTROL_SUFFIX: Final = ".pidbox"  # of the exchange and the queues for remote control
 # AMQP's non-persistent delivery mode, which Celery uses for events and remote control replies.
 NON_PERSISTENT: Final = 1
 
@@ -59,6 +61,8 @@ class _Connection(Protocol):
     def open_wakeup_socket(self) -> socket.socket: ...
 
     def wake(self) -> None: ...
+
+    def become_worker(self) -> None: ...
 
 
 class QoS(virtual.QoS):
@@ -115,6 +119,7 @@ class Channel(virtual.Channel):
     connection: _Connection
     supports_fanout = True
     do_restore = False
+    receives_commands = False
     lease: Duration = "30s"
     from_transport_options = (*virtual.Channel.from_transport_options, "lease")
 
@@ -153,7 +158,10 @@ class Channel(virtual.Channel):
         """Add the delivery fields to ``message``, and return an ``Insert`` for each queue to which it is routed."""
         self._inplace_augment_message(message, exchange, routing_key)
         queues = self._destinations(message, exchange, routing_key)
-        return [insert_of(queue, message) for queue in sorted(queues)]
+        # Nobody deletes the queue of a caller that has gone, so its replies expire like other results.
+        is_reply = not exchange and is_rpc_reply(message, routing_key)
+        expires = current_app.conf.result_expires if is_reply else None
+        return [insert_of(queue, message, expires or None) for queue in sorted(queues)]
 
     def write(self, inserts: list[Insert]) -> None:
         """Insert the tasks of a message or of a ``PublishBatch``; atomically if they fit into one request."""
@@ -210,12 +218,26 @@ class Channel(virtual.Channel):
 
     # --- queues and exchanges -------------------------------------------------------------------
 
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        """Add the options of a ``Queue``, such as its maximum length, to its arguments. kombu would drop them."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
-        """Record whether a queue is transient. raftq queues need not be created. Only ``passive`` counts messages."""
-        name = queue or f"amq.gen-{uuid()}"
+        """Record whether a queue is transient, and count its ready messages. raftq queues need not be created."""
+        name, known = queue or f"amq.gen-{uuid()}", ["x-max-priority"]
         if kwargs.get("auto_delete") or kwargs.get("exclusive"):
             self._transient.add(name)
-        return queue_declare_ok_t(name, self._size(name) if passive else 0, 0)
+            known += ["x-expires", "x-message-ttl"]  # its unread messages are deleted anyway
+        warn_ignored("queue argument", kwargs.get("arguments"), known)
+        count = 0
+        # kombu declares a transient queue again for each message, which a count would slow down.
+        if passive or name not in self._transient:
+            try:
+                count = count_ready(self._client, self._cluster_queues(name))
+            except PermissionDenied:  # a producer's token may allow only inserts
+                if passive:
+                    raise
+        return queue_declare_ok_t(name, count, 0)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         """Hook: store a binding in the cluster."""
@@ -299,6 +321,10 @@ class Channel(virtual.Channel):
     ) -> None:
         """Start claiming the tasks of a queue."""
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
+        warn_ignored("consumer argument", kwargs.get("arguments"))
+        self.receives_commands |= queue.endswith(REMOTE_CONTROL_SUFFIX)
+        if _is_of_worker(callback):
+            self.connection.become_worker()
         source = self._source(queue, no_ack=no_ack)
         queues = self._cluster_queues(queue)
         self._open_feed()
@@ -434,6 +460,12 @@ class Channel(virtual.Channel):
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         return run_on(self._client, start)
+
+
+def _is_of_worker(callback: Callable[..., Any]) -> bool:
+    """Return whether a consumer's callback leads to Celery's worker, which registers no event loop under gevent."""
+    on_message = getattr(getattr(callback, "__self__", None), "on_message", None)
+    return str(getattr(on_message, "__module__", "")).startswith("celery.worker.")
 
 
 async def _release_bindings(bindings: list[HeldBinding]) -> None:

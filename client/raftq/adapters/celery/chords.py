@@ -13,13 +13,13 @@ A chord is named by the id of its Celery group, and is stored in these docs:
 The docs live as long as the lease on their key (see ``expiring_docs``). All workers use the same claimant name, so the
 lease locks none of them out. An unfinished chord must outlive Celery's ``result_expires``, because one part can run for
 longer than that. So its docs have the longest lease, which each finished part renews: only an abandoned chord expires.
-Once the body is sent, the docs get the lifetime of a result.
+Once the body is sent, the docs get the lifetime of a result. They are deleted if the chord is sent again.
 """
 
 import contextlib
 from typing import Any, Final
 
-from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_IDS, MAX_LEASE_MS, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, TooLarge
@@ -54,6 +54,16 @@ class Chords:
     def size_doc(self, group: str, size: int) -> DocInsert:
         """Return the doc that stores the number of parts of a chord."""
         return self._docs.new(doc_id(group, "size"), size)
+
+    async def reset(self, client: AsyncClient, group: str) -> None:
+        """Forget a completed run of a chord. A frozen chord keeps its ids, so its parts would count as redelivered."""
+        if await self._wait_for_body(client, group) is None:
+            return
+        namespace = self._docs.namespace
+        for key in (group, doc_id(group, "added"), doc_id(group, "body")):
+            while docs := await client.docs(namespace, key=key, limit=MAX_IDS, omit_values=True):
+                with contextlib.suppress(DependencyError):  # their lease has changed
+                    await client.modify(doc_deletes=docs)
 
     async def set_size(self, client: AsyncClient, group: str, size: int) -> None:
         """Store the number of parts of a chord."""
@@ -113,8 +123,8 @@ class Chords:
             return False
         if len(self._sizes) >= MAX_SIZES:
             self._sizes.clear()
-        self._sizes[group] = values[size_id] + values.get(added_id, 0)
-        return self._sizes[group] <= count
+        self._sizes[group] = values[size_id]
+        return bool(values[size_id] + values.get(added_id, 0) <= count)
 
     async def results(self, client: AsyncClient, group: str) -> list[Any]:
         """Return the stored results of the parts, in the order of the group.
@@ -136,11 +146,17 @@ class Chords:
         id_ = doc_id(group, "body")
         if await self._docs.insert(client, self._docs.new(id_, "begun")):
             return True
+        return await self._wait_for_body(client, group) == "begun"
+
+    async def _wait_for_body(self, client: AsyncClient, group: str) -> str | None:
+        """Wait a limited time while a worker sends the body. Return the value of the body's doc, if there is one."""
+        id_ = doc_id(group, "body")
         for _ in range(MAX_POLLS):
-            if (await self._docs.read(client, [id_])).get(id_) == "sent":
-                return False
+            state: str | None = (await self._docs.read(client, [id_])).get(id_)
+            if state != "begun":
+                break
             await client.clock.sleep(POLL_S)
-        return True
+        return state
 
     async def mark_body_sent(self, client: AsyncClient, group: str) -> None:
         """Record that the body was sent."""

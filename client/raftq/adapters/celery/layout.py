@@ -4,15 +4,14 @@ The URL is ``raftq://HOST:PORT[,HOST:PORT…][/PATH]``. The hosts select the cli
 queues and namespaces. With ``raftq://n1:7979/shop``, Celery's queue ``mail`` is ``/shop/mail``.
 """
 
+import logging
 import re
+from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple
 
-from kombu.utils.compat import detect_environment
-
 from raftq.adapters.names import quoted
 from raftq.client.sync_client import Client
-from raftq.errors import MisuseError
 from raftq.transport.urls import split_secret
 from raftq.wire.durations import Duration
 
@@ -24,6 +23,8 @@ TIMEOUT_S: Final = 10.0
 _URL_PATTERN: Final = re.compile(
     r"(?P<nodes>\w+://(?:[^/,]+(?:,(?:\w+://)?[^/,]+)*)?)/*(?P<path>.*?)/*"
 )
+
+_warn_once: Final = cache(logging.getLogger("raftq.adapters").warning)
 
 
 class Location(NamedTuple):
@@ -79,17 +80,14 @@ def parse_location(url: str) -> Location:
 def shared_client(
     nodes: str | None, claimant: str | None = None, *, timeout: Duration = TIMEOUT_S
 ) -> Client:
-    """Return this process's client for a cluster. All connections share it; a forked process reconnects.
-
-    Raises:
-        MisuseError: gevent or eventlet has replaced threads, and the client's event loop needs a real thread.
-    """
-    environment = detect_environment()
-    if environment != "default":
-        raise MisuseError(
-            f"raftq does not run under {environment}: start the worker with --pool threads"
-        )
+    """Return this process's client for a cluster. All connections share it; a forked process reconnects."""
     return Client(nodes, claimant=claimant, timeout=timeout)
+
+
+def warn_ignored(kind: str, names: Iterable[str] | None, known: Iterable[str] = ()) -> None:
+    """Warn about the settings that are not ``known``, once in a process. They had an effect with the old broker."""
+    for name in sorted({*(names or ())} - {*known}):
+        _warn_once(f"raftq ignores the {kind} {name}")
 
 
 def without_secret(url: str) -> str:

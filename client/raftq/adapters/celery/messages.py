@@ -1,6 +1,7 @@
 """Convert kombu's messages to values of tasks and back. Pure."""
 
 import json
+import re
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
@@ -8,11 +9,14 @@ from kombu.exceptions import DecodeError
 from kombu.utils import json as kombu_json
 from msgspec import Struct, UnsetType, ValidationError, convert
 
+from raftq.adapters.names import function_header
 from raftq.model.tasks import Insert, Task
+from raftq.wire.durations import Duration
 
 Message: TypeAlias = dict[str, Any]
 
-MAX_PRIORITY: Final = 9
+MAX_PRIORITY: Final = 255  # as in AMQP
+_GENERATED_NAME: Final = re.compile(r"(amq\.gen-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class _TaskFields(Struct):
@@ -41,16 +45,26 @@ class _Links(Struct):
     chord: dict[str, Any] | None = None
 
 
-def insert_of(queue: str, message: Message) -> Insert:
+def insert_of(queue: str, message: Message, expires: Duration | None = None) -> Insert:
     """Convert a message to a task. An ETA becomes the arrival time, so no worker has to hold the task until then."""
     value = json.loads(kombu_json.dumps(message))  # only kombu can serialize some header types
     priority = message["properties"].get("priority") or 0
+    headers = message.get("headers") or {}
     return Insert(
         queue,
         value,
-        at=_arrival_ms(message.get("headers") or {}),
+        at=_arrival_ms(headers),
         priority=max(0, min(MAX_PRIORITY, int(priority))),
+        expires=expires,
+        headers=function_header(headers.get("task")),
     )
+
+
+def is_rpc_reply(message: Message, queue: str) -> bool:
+    """Return whether a message answers a request, in a queue with a generated name, as the results of ``rpc://`` do."""
+    properties = message["properties"]
+    is_reply = properties.get("correlation_id") and "reply_to" not in properties
+    return bool(is_reply and _GENERATED_NAME.fullmatch(queue))
 
 
 def message_of(task: Task, tag: str) -> Message:

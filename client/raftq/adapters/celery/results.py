@@ -4,13 +4,15 @@ import logging
 import math
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from itertools import count, islice
 from typing import Any, Final, TypeVar
 
 from celery import maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.exceptions import TimeoutError as CeleryTimeoutError
-from celery.result import GroupResult, result_from_tuple
+from celery.result import AsyncResult, GroupResult, result_from_tuple
+from kombu.exceptions import OperationalError
 from kombu.utils.encoding import bytes_to_str
 
 from raftq.adapters.celery.chords import Chords
@@ -18,6 +20,7 @@ from raftq.adapters.celery.layout import (
     TIMEOUT_S,
     parse_location,
     shared_client,
+    warn_ignored,
     without_secret,
 )
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
@@ -35,7 +38,7 @@ MAX_EXPIRES_S: Final = 7 * 24 * 3_600
 # The poll interval for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
 POLL_MIN_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
-GROUP_POLL_S: Final = 0.1  # the poll interval for the results of a group
+QUICK_POLL_S: Final = 0.1  # the longest interval for a group, and while following progress
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -44,6 +47,7 @@ class ResultBackend(KeyValueStoreBackend):
     """The backend that Celery creates for ``result_backend = "raftq://…"``."""
 
     key_t = bytes_to_str
+    is_async = True  # otherwise a group never calls the callbacks of ``then``
     supports_autoexpire = True
     supports_native_join = True
     supports_result_compression = True
@@ -52,10 +56,12 @@ class ResultBackend(KeyValueStoreBackend):
         super().__init__(app, url=url, **kwargs)
         location = parse_location(url or "raftq://")
         options = self.app.conf.result_backend_transport_options
+        warn_ignored("result backend option", options, ("timeout", "global_keyprefix"))
         timeout = options.get("timeout", TIMEOUT_S)
         self._client = shared_client(location.nodes, CLAIMANT, timeout=timeout)
         self._docs = ExpiringDocs(location.results, _lifetime_ms("result_expires", self.expires))
-        lifetime_ms = _lifetime_ms("result_chord_expires", self.chord_expires)
+        chord_expires = getattr(self, "chord_expires", self.expires)  # new in Celery 5.7
+        lifetime_ms = _lifetime_ms("result_chord_expires", chord_expires)
         self._chords = Chords(location.results, lifetime_ms, self.group_keyprefix)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -128,44 +134,55 @@ class ResultBackend(KeyValueStoreBackend):
 
     # --- waiting --------------------------------------------------------------------------------
 
-    def wait_for(
-        self,
-        task_id: str,
-        timeout: float | None = None,
-        interval: float = POLL_MAX_S,
-        no_ack: bool = True,
-        on_interval: Callable[[], Any] | None = None,
+    def wait_for_pending(
+        self, result: Any, *, callback: Any = None, propagate: bool = True, **options: Any
     ) -> Any:
-        """Poll until a task's result is ready, and return it. The poll interval grows up to ``interval``.
+        """Wait for a task, and return its result or raise its error. ``options`` are those of :meth:`get_many`."""
+        self._ensure_not_eager()
+        ((_, meta),) = self.get_many([result.id], **options)
+        if options.get("on_interval") and meta["status"] in states.PROPAGATE_STATES:
+            options["on_interval"]()  # raises the error of a parent task, if that caused this one
+        result._maybe_set_cache(meta)  # noqa: SLF001 - as Celery's own backends do
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = None,
+        *,
+        on_message: Callable[[Any], Any] | None = None,
+        on_interval: Callable[[], Any] | None = None,
+        **options: Any,
+    ) -> Iterator[tuple[str, Any]]:
+        """Poll for results, and yield them as they become ready. ``on_message`` gets each new state that a poll finds.
 
         Raises:
-            CeleryTimeoutError: the result was not ready within ``timeout``.
+            CeleryTimeoutError: a result was not ready within ``timeout``.
         """
-        del no_ack
-        self._ensure_not_eager()
+        pending = dict.fromkeys(task_ids)  # with the last value of each
         deadline = math.inf if timeout is None else time.monotonic() + timeout
+        max_pause_s = QUICK_POLL_S if on_message or len(pending) > 1 else math.inf
         pause_s = POLL_MIN_S
-        while True:
-            meta = self.get_task_meta(task_id)
-            if meta["status"] in states.READY_STATES:
-                if on_interval and meta["status"] in states.PROPAGATE_STATES:
-                    on_interval()  # raises the error of a parent task, if that caused this failure
-                return meta
+        for _ in islice(count(), options.get("max_iterations") or None):
+            values = self.mget(map(self.get_key_for_task, pending))
+            for id_, value in zip(list(pending), values, strict=True):
+                if value not in (None, pending[id_]):
+                    pending[id_], meta = value, self.decode_result(value)
+                    if on_message:
+                        on_message(meta)
+                    if meta["status"] in options.get("READY_STATES", states.READY_STATES):
+                        del pending[id_]
+                        yield id_, meta
+            if not pending:
+                return
             if on_interval:
                 on_interval()
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
                 raise CeleryTimeoutError("The operation timed out.")
             self._sleep(min(pause_s, remaining_s))
-            pause_s = min(2 * pause_s, max(interval, POLL_MIN_S))
-
-    def get_many(
-        self, task_ids: Iterable[str], timeout: float | None = None, **options: Any
-    ) -> Iterator[tuple[str, Any]]:
-        """Yield results as they become ready, polling more often than Celery does by default."""
-        options["interval"] = min(options.get("interval") or POLL_MAX_S, GROUP_POLL_S)
-        results: Iterator[tuple[str, Any]] = super().get_many(task_ids, timeout, **options)
-        return results
+            pause_s = min(2 * pause_s, max_pause_s, max(interval or POLL_MAX_S, POLL_MIN_S))
 
     def iter_native(
         self, result: Any, *args: Any, on_interval: Callable[[], Any] | None = None, **options: Any
@@ -178,10 +195,11 @@ class ResultBackend(KeyValueStoreBackend):
             if on_interval:
                 on_interval()
 
-        results: Iterator[tuple[str, Any]] = super().iter_native(
-            result, *args, on_interval=check_parents, **options
-        )
-        return results
+        members = {one.id: one for one in result.results if isinstance(one, AsyncResult)}
+        for id_, meta in super().iter_native(result, *args, on_interval=check_parents, **options):
+            if id_ in members:
+                members[id_]._maybe_set_cache(meta)  # noqa: SLF001 - calls the callbacks of ``then``
+            yield id_, meta
 
     # --- chords ---------------------------------------------------------------------------------
     # A chord is a group of tasks (the header; each task is a part), and a task that gets their results (the body).
@@ -194,6 +212,7 @@ class ResultBackend(KeyValueStoreBackend):
         del body
         self.ensure_chords_allowed()
         group_id, results = header_result_args[:2]
+        self._run(lambda client: self._chords.reset(client, group_id))
         if type(results) not in {list, tuple}:
             return  # a generator, which must not be read ahead: Celery sends its tasks as it yields them
         if any(isinstance(result, GroupResult) for result in results):
@@ -244,13 +263,13 @@ class ResultBackend(KeyValueStoreBackend):
                 self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
 
     def _publish_at_least_once(self, group: str, body: Any, results: list[Any]) -> None:
-        """Publish a chord's body, and again after an unknown outcome. Otherwise the chord might never end."""
+        """Publish a chord's body, until that is known to have succeeded. Otherwise the chord might never end."""
         while True:
             try:
-                # Celery's own helper, which retries publishing while the broker is unreachable.
-                self.app.amqp._retry_publish(body.delay, results)  # noqa: SLF001
-            except OutcomeUnknown as error:
+                body.delay(results)
+            except (OutcomeUnknown, OperationalError) as error:
                 _log.warning("the body of chord %s is sent again: %s", group, error)
+                self._sleep(POLL_MAX_S)
             else:
                 return
 

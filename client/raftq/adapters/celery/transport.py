@@ -22,14 +22,33 @@ from raftq.adapters.celery.layout import (
     TIMEOUT_S,
     parse_location,
     shared_client,
+    warn_ignored,
     without_secret,
 )
 from raftq.adapters.celery.revocations import load_revocations
-from raftq.errors import ConnectionLost, Overloaded, Unavailable
+from raftq.errors import ConnectionLost, MisuseError, Overloaded, Unavailable
 
 SCHEME: Final = "raftq"
 # Use poll where the system has it, because select fails for a file descriptor above 1,023.
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
+# The transport options that kombu reads for its retries. It copies a retry policy into them, too.
+_RETRY_OPTIONS: Final = (
+    "max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout", "retry_errors",
+    "errback", "callback",
+)  # fmt: skip
+
+
+def _check_options(connection: Any) -> None:
+    options = connection.transport_options
+    if prefix := options.get("global_keyprefix"):  # ignoring it would mix the tasks of applications
+        raise MisuseError(
+            "remove global_keyprefix from broker_transport_options, and give each application a path:"
+            f" raftq://HOST:PORT/{prefix.strip(':_-.{}')}"
+        )
+    known = ("timeout", *Channel.from_transport_options, *_RETRY_OPTIONS)
+    warn_ignored("transport option", options, known)
+    if connection.ssl:
+        warn_ignored("setting", ["broker_use_ssl: for TLS, use raftqs:// and RAFTQ_CA"])
 
 
 def _enable_mingle() -> None:
@@ -67,6 +86,7 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
+        _check_options(client)
         _enable_mingle()
         # If the URL has several parts with ";" between them, kombu has split it into ``alt``.
         self.location = parse_location(";".join(client.alt) or client.hostname)
@@ -115,10 +135,15 @@ class Transport(virtual.Transport):
         with contextlib.suppress(OSError):  # a wake-up is already pending, or the socket is closed
             self._sockets.writer.send(b"\0")
 
+    def become_worker(self) -> None:
+        """Note that Celery's worker consumes from this connection, and load the revoked task ids. Idempotent."""
+        if not self.is_worker:
+            self.is_worker = True
+            load_revocations(self.raftq_client, self.location)
+
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """Load the revoked task ids, then let the worker's event loop deliver messages."""
-        self.is_worker = True
-        load_revocations(self.raftq_client, self.location)
+        """Let the worker's event loop deliver messages."""
+        self.become_worker()
         loop.add_reader(self.open_wakeup_socket(), self.on_readable, connection, loop)
 
     def on_readable(self, connection: Any, loop: Any) -> None:
@@ -146,7 +171,9 @@ class Transport(virtual.Transport):
             self._drain_wakeups()
 
     def _deliver_next(self) -> bool:
-        return any(channel.deliver_next() for channel in tuple(self.channels))
+        # Commands come first, so that a task does not overtake its own revocation.
+        channels = sorted(self.channels, key=lambda channel: not channel.receives_commands)
+        return any(channel.deliver_next() for channel in channels)
 
     def _drain_wakeups(self) -> None:
         assert self._sockets is not None

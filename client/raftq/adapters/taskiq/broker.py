@@ -19,6 +19,7 @@ from typing import Any, Final
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqMessage
 
 from raftq.adapters.deliveries import Deliveries
+from raftq.adapters.names import function_header
 from raftq.adapters.queue_order import configure_priority_order
 from raftq.adapters.retries import retry_until_resolved
 from raftq.adapters.taskiq.connected import Connected
@@ -74,6 +75,7 @@ class RaftqBroker(Connected, AsyncBroker):
             _value_of(message.message),
             delay=delay_s if delay_s > 0 else None,
             priority=int(labels.get("priority") or 0),
+            headers=function_header(message.task_name),
         )
         if TICK_LABEL in labels:
             await self._sent_ticks.insert_once(client, Tick.from_label(labels[TICK_LABEL]), insert)
