@@ -16,6 +16,7 @@ import pytest
 
 from tests.chaos import disks
 from tests.chaos.networks import namespaces
+from tests.support import requirements
 from tests.support.processes.forked_process import ForkedProcess
 from tests.support.processes.node import REPOSITORY, RUN_S, child_environment, run_module
 from tests.support.samples import bounded
@@ -150,8 +151,7 @@ def processes_in(folder: Path) -> list[Path]:
 
 
 def test_remove_left_unmounts_disks_of_killed_run(tmp_path: Path) -> None:
-    if not disks.can_be_mounted(tmp_path):
-        return  # that it can be where it should is the test below
+    require_mounts(tmp_path)
     leave = (
         "import os, signal, sys; from pathlib import Path; from tests.chaos.disks import Disk;"
         " folder = Path(sys.argv[1]);"
@@ -165,10 +165,7 @@ def test_remove_left_unmounts_disks_of_killed_run(tmp_path: Path) -> None:
 
 
 def test_disk_has_space_again_after_drain(tmp_path: Path) -> None:
-    is_mounted = disks.can_be_mounted(tmp_path)
-    assert is_mounted or os.geteuid() != 0 or why_not_mounted(tmp_path)
-    if not is_mounted:
-        return
+    require_mounts(tmp_path)
     disk = disks.Disk(tmp_path / "mount", tmp_path / "data", is_mounted=True)
     disk.open()
     try:
@@ -185,8 +182,7 @@ def test_disk_has_space_again_after_drain(tmp_path: Path) -> None:
 
 
 def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
-    if not disks.can_be_mounted(tmp_path):
-        return
+    require_mounts(tmp_path)
     disk = disks.Disk(tmp_path / "mount", tmp_path / "data", is_mounted=True)
     disk.open()
     disk.fill(left_bytes=1 << 20)
@@ -198,8 +194,6 @@ def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
         assert len(kept.getmembers()) == 2  # without the ballast
 
 
-def why_not_mounted(folder: Path) -> str:
-    """What mount says where it does not."""
-    return subprocess.run(
-        ["mount", "-t", "tmpfs", "trial", str(folder)], check=False, capture_output=True, text=True
-    ).stderr
+def require_mounts(folder: Path) -> None:
+    if not disks.can_be_mounted(folder):
+        requirements.missing("the privilege to mount", "sudo scripts/test")

@@ -9,6 +9,7 @@ from subprocess import Popen
 from typing import Final
 
 from free_ports import free_ports
+from tests.support import requirements
 from tests.support.processes.cluster import until
 
 PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
@@ -59,6 +60,8 @@ http://127.0.0.1:{port} {{
 def _command(name: str, settings: Path) -> list[object]:
     """Start a proxy in the foreground."""
     program = PROGRAMS / name
+    if not program.exists():
+        requirements.missing(name, f"sudo apt-get install {name}")
     if name == "nginx":
         return [program, "-e", settings.with_suffix(".log"), "-c", settings]
     if name == "haproxy":

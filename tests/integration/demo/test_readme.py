@@ -1,11 +1,11 @@
 """The README's shell example runs as written, except for the ports."""
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+from tests.support import requirements
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.node import REPOSITORY, RUN_S
 
@@ -13,8 +13,8 @@ from raftq import Client
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_readme_curl_example_completes_a_task_through_three_nodes(tmp_path: Path) -> None:
+    requirements.program("curl")
     readme = (REPOSITORY / "README.md").read_text("utf-8")
     (script,) = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
     with ClusterProcess(tmp_path, 3) as cluster:

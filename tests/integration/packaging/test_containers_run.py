@@ -18,6 +18,7 @@ from urllib.error import HTTPError
 
 import pytest
 import yaml
+from tests.support import requirements
 from tests.support.processes.cluster import until
 from tests.support.processes.container_files import (
     Compose,
@@ -82,7 +83,10 @@ def until_healthy(command: list[str], env: dict[str, str], cwd: Path) -> None:
 def as_process_1(command: list[str]) -> list[str]:
     """In a name space of process ids of its own, as in a container."""
     unprivileged = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
-    return ["unshare", *unprivileged, "--pid", "--fork", "--kill-child", *command]
+    unshare = ["unshare", *unprivileged, "--pid", "--fork", "--kill-child"]
+    if subprocess.run([*unshare, "true"], check=False).returncode:
+        requirements.missing("root or user namespaces", "sudo scripts/test")
+    return [*unshare, *command]
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from typing import Literal
 from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect
 
 from raftq import App, AsyncClient, Client, Credentials, Task
+from tests.support import requirements
 from tests.support.auth.tokens import secret_of
 from tests.support.processes.node import NodeProcess
 
@@ -26,7 +27,7 @@ expect.set_options(timeout=WAIT_MS)
 
 def launch_browser(playwright: Playwright) -> Browser:
     """Start Chromium. Its headless shell is preferred, because that opens a page in a third of the time."""
-    program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    program = shutil.which("chromium-headless-shell") or requirements.program("chromium")
     return playwright.chromium.launch(
         executable_path=program, args=["--no-sandbox", "--disable-gpu"]
     )

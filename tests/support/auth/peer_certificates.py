@@ -4,10 +4,13 @@ import subprocess
 from pathlib import Path
 
 from raftq_cluster.backends.raft.transport.tls import PeerTls
+from tests.support import requirements
 
 
 def _openssl(*arguments: str, cwd: Path) -> None:
-    subprocess.run(["openssl", *arguments], cwd=cwd, check=True, capture_output=True)
+    subprocess.run(
+        [requirements.program("openssl"), *arguments], cwd=cwd, check=True, capture_output=True
+    )
 
 
 class Authority:

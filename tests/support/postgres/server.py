@@ -31,6 +31,7 @@ import psycopg
 from free_ports import free_ports
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.connections import Database
+from tests.support import requirements
 
 DSN_VARIABLE: Final = "RAFTQ_TEST_PG_DSN"
 BINARIES_VARIABLE: Final = "RAFTQ_TEST_PG_BIN"
@@ -82,8 +83,8 @@ def find_binaries() -> Path:
     initdb = shutil.which("initdb")
     if initdb:
         return Path(initdb).resolve().parent
-    raise AssertionError(
-        f"these tests need PostgreSQL: run scripts/lib/install-postgresql, or set {DSN_VARIABLE}"
+    return requirements.missing(
+        f"PostgreSQL or {DSN_VARIABLE}", "sudo scripts/lib/install-postgresql"
     )
 
 

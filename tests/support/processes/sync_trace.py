@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from tests.support import requirements
+
 _CALLS: Final = (
     "pwrite64,pwritev,pwritev2,write,writev,sendto,sendmsg,fsync,fdatasync,io_submit,io_getevents"
 )
@@ -74,7 +76,7 @@ def traced(pids: Mapping[str, int], folder: Path) -> Iterator[dict[str, Path]]:
 def _attach(pid: int, file: Path) -> "subprocess.Popen[str]":
     tracer = subprocess.Popen(
         [
-            "strace", "--follow-forks", "--absolute-timestamps=precision:us,format:unix", "--syscall-times=us",
+            requirements.program("strace"), "--follow-forks", "--absolute-timestamps=precision:us,format:unix", "--syscall-times=us",
             "--decode-fds=path", f"--string-limit={_SHOWN_BYTES}", f"--trace={_CALLS}",
             f"--attach={pid}", f"--output={file}",
         ],
