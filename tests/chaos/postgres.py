@@ -71,7 +71,7 @@ class Deployment:
         """Start everything. Blocking calls run in threads, because the proxy needs the event loop."""
         await asyncio.to_thread(self.primary.start)
         connection = await asyncpg.connect(self.primary.dsn)
-        await schema.migrate(connection, "raftq", init=True)
+        await connection.execute(schema.script("raftq"))
         await connection.close()
         self.primary.settings = dict(_SETTINGS)
         await asyncio.to_thread(self.primary.stop)

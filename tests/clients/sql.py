@@ -8,7 +8,6 @@ from typing import Final
 import asyncpg
 
 from raftq.postgres import insert
-from raftq_cluster.backends.postgres.connections import FAILURES
 from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN
 from tests.clients.client import Client, Surroundings
 from tests.clients.kinds import OTHER, SHARED
@@ -17,6 +16,13 @@ from tests.clients.values import value_of
 
 _TIMEOUT_S: Final = 6.0
 _ROLLBACK_SHARE: Final = 0.15
+# asyncpg raises InternalClientError for a connection that was closed while idle.
+_FAILURES: Final = (
+    OSError,
+    asyncpg.PostgresError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,
+)
 
 
 class SqlProducer(Client):
@@ -48,7 +54,7 @@ class SqlProducer(Client):
                     told = Told(UNKNOWN, code="unknown")
                     await connection.execute("COMMIT")
                     told = Told(DONE, outcome=ids)
-        except (*FAILURES, TimeoutError):
+        except _FAILURES:
             await self.close()
         self.end(call, told, "sql")
 

@@ -78,6 +78,7 @@ _NOT_SHARED: Final = """
     backends.api MAX_LISTING_BYTES
     backends.poison_entry MAX_EMPTY_ENTRIES
     backends.postgres.batches MAX_OPERATIONS MAX_BYTES
+    backends.postgres.driver MAX_PREPARED
     backends.postgres.inbox MAX_TASKS MAX_BYTES
     backends.postgres.log_connection MAX_ROWS MAX_BYTES
     backends.postgres.snapshots MAX_PART_BYTES

@@ -28,7 +28,10 @@ DOORS: Final = {
     "taskiq": ("client/raftq/adapters/taskiq",),
     "opentelemetry": ("client/raftq/adapters",),
     "pysyncobj": ("cluster/raftq_cluster/backends/raft/consensus",),
-    "asyncpg": ("cluster/raftq_cluster/backends/postgres",),
+    "psycopg": (
+        "client/raftq",
+        "cluster/raftq_cluster/backends/postgres",
+    ),
     "aiohttp": (
         "client/raftq/transport",
         "cluster/raftq_cluster/auth",

@@ -1,7 +1,6 @@
 """``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend.
 
-Each action returns the text to print; :func:`script` returns the SQL for applying it manually. Connections
-have the type ``Any``, because only ``backends.postgres`` may import the database driver.
+Each action returns the text to print; :func:`script` returns the SQL for applying it manually.
 """
 
 import asyncio
@@ -10,6 +9,7 @@ from typing import Any, Final
 
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Settings, without_password
 
@@ -48,7 +48,7 @@ def script(name: str) -> str:
 
 
 async def _with_connection(
-    database: Database, action: Callable[[Any, Database], Coroutine[Any, Any, str]]
+    database: Database, action: Callable[[Connection, Database], Coroutine[Any, Any, str]]
 ) -> str:
     connection = await connections.connect(database)
     try:
@@ -56,15 +56,15 @@ async def _with_connection(
     except connections.FAILURES as error:
         raise StartError(f"the database refuses: {error}") from error
     finally:
-        await connection.close()
+        connection.close()
 
 
-async def _init(connection: Any, database: Database) -> str:
+async def _init(connection: Connection, database: Database) -> str:
     before, after = await schema.migrate(connection, database.schema, init=True)
     return _describe_migration(database, before, after)
 
 
-async def _upgrade(connection: Any, database: Database) -> str:
+async def _upgrade(connection: Connection, database: Database) -> str:
     before, after = await schema.migrate(connection, database.schema, init=False)
     return _describe_migration(database, before, after)
 
@@ -76,7 +76,7 @@ def _describe_migration(database: Database, before: int, after: int) -> str:
     return f"schema {database.schema} has version {after} now{previous}"
 
 
-async def _status(connection: Any, database: Database) -> str:
+async def _status(connection: Connection, database: Database) -> str:
     schema.check_name(database.schema)
     version = await schema.version_of(connection, database.schema)
     latest = schema.latest_version()

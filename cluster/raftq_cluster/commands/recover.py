@@ -183,7 +183,7 @@ async def _recover_postgres(
     except connections.FAILURES as error:
         raise StartError(f"the database refuses: {connections.error_message(error)}") from error
     finally:
-        connection.terminate()
+        connection.close()
     await record_in_postgres(settings, marks, replayed.last.log_index, replayed.machine.now_ms)
     click.echo(f"Schema {database.schema} is recovered. Start the nodes.")
 

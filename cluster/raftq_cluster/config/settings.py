@@ -235,7 +235,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     postgres_dsn: Annotated[
         str,
         Meta(
-            description="the database: postgresql://USER@HOST/NAME; the password comes from PGPASSWORD or ~/.pgpass",
+            description="a connection string as for psql, such as postgresql://USER@HOST/NAME; the password comes from PGPASSWORD or ~/.pgpass",
             extra={"metavar": "DSN"},
         ),
     ] = ""

@@ -2,10 +2,8 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any
 
-import asyncpg
 import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
@@ -15,7 +13,7 @@ from tests.support.postgres.server import PostgresServer, shared_server
 from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.backends.postgres import backend, notifications, snapshots
+from raftq_cluster.backends.postgres import backend, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -136,23 +134,14 @@ async def test_stop_with_unknown_outcome_needs_no_database(
         await asyncio.wait_for(subject.backend.stop(), ANSWER_S)
 
 
-async def test_stop_succeeds_when_driver_turns_cancellation_into_error(
-    database: Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked = asyncio.Event()
-
-    async def fetch(*_: object) -> None:
-        if not asked.is_set():
-            asked.set()
-            with suppress(asyncio.CancelledError):
-                await asyncio.Event().wait()
-        raise asyncpg.InterfaceError("the connection is closed")
-
-    monkeypatch.setattr(notifications, "HEARTBEAT_S", 0.01)
-    async with node_over(database) as subject:
-        monkeypatch.setattr(notifications, "fetch", fetch)
-        await asked.wait()
-        await asyncio.wait_for(subject.backend.stop(), ANSWER_S)
+async def test_stop_during_a_heartbeat_deletes_the_member_row(database: Database) -> None:
+    members = f"SELECT FROM {database.schema}.member"
+    async with person_at(database) as person, person.transaction():
+        await person.execute(f"LOCK TABLE {database.schema}.rejected")  # which a heartbeat reads
+        async with node_over(database):
+            await until(lambda: person.fetch("SELECT FROM pg_locks WHERE NOT granted"))
+            assert await person.fetch(members)
+        assert not await person.fetch(members)
 
 
 async def test_silent_connection_is_replaced(database: Database, proxy: CuttingProxy) -> None:

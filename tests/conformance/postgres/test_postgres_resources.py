@@ -3,7 +3,6 @@
 import asyncio
 from typing import Any
 
-import asyncpg
 import pytest
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.state_machine.task_table import modify
@@ -11,6 +10,7 @@ from tests.support.state_machine.task_table import modify
 from raftq_cluster.backends.postgres import snapshots
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.backends.postgres.log_connection import START, LogConnection
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
@@ -32,17 +32,18 @@ def insert(id_: str, size: int = 0) -> op.Modify:
 async def test_snapshot_load_leaves_no_session_state_behind_a_pooler(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept: list[asyncpg.Connection] = []
+    kept: list[Connection] = []
 
-    def keep(connection: asyncpg.Connection) -> None:
+    def keep(connection: Connection) -> None:
         kept.append(connection)
 
     with monkeypatch.context() as patch:
-        patch.setattr(asyncpg.Connection, "terminate", keep)
+        patch.setattr(Connection, "close", keep)
         await snapshots.load(database._replace(listens=False), 0)
     (connection,) = kept
+    connection._set_timeouts = "SELECT"  # the query would list its own local settings
     assert await connection.fetch(SESSION_STATE) == []
-    await connection.close()
+    connection.close()
 
 
 @pytest.mark.parametrize("listens", [True, False])
@@ -53,12 +54,12 @@ async def test_append_that_waits_is_ended_by_the_server(
     """A server process that waits does not notice that the node has closed its socket."""
     log = LogConnection(database._replace(listens=listens), NEWEST)
     await log.open()
-    log.database = log.database._replace(statement_s=0.1)
+    log._connection._set_timeouts = log._connection._set_timeouts.replace("5600", "80")
     if listens:
-        await log._fetch("SET statement_timeout = 80")  # the value that ``statement_s`` gives
+        await log._fetch("SET statement_timeout = 80")
     async with person_at(database) as person, person.transaction():
         await person.execute(lock.format(database.schema))
-        with pytest.raises(asyncpg.QueryCanceledError, match="statement timeout"):
+        with pytest.raises(ServerError, match="statement timeout"):
             await log.append(START, Batch([], [], 0), None, None)
 
 

@@ -2,15 +2,17 @@
 
 import asyncio
 import os
+from contextlib import closing
 
-import asyncpg
 import pytest
+from psycopg.conninfo import make_conninfo
 from tests.support.postgres.backends import postgres_backend
+from tests.support.postgres.nodes import node_over
 from tests.support.postgres.server import fresh_schema, shared_server
 
 from raftq_cluster.backends.postgres import schema
 from raftq_cluster.backends.postgres.connections import Database, connect
-from raftq_cluster.backends.postgres.log_connection import fetch
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 
 pytestmark = pytest.mark.asyncio
@@ -18,11 +20,18 @@ pytestmark = pytest.mark.asyncio
 NAME = f"raftq_m{os.getpid()}"  # two test processes may share a server
 
 
-async def emptied() -> asyncpg.Connection:
+async def emptied() -> Connection:
     connection = await connect(Database(shared_server().dsn))
     await connection.execute("SET client_min_messages = warning")
     await connection.execute(f"DROP SCHEMA IF EXISTS {NAME} CASCADE")
     return connection
+
+
+async def migrate(*, init: bool, user: str | None = None) -> None:
+    with closing(
+        await connect(Database(make_conninfo(shared_server().dsn, user=user)))
+    ) as connection:
+        await schema.migrate(connection, NAME, init=init)
 
 
 async def refusal(database: Database) -> str:
@@ -36,16 +45,16 @@ async def test_start_reports_what_schema_lacks() -> None:
     connection = await emptied()
     assert "create it with raftqd pg init" in await refusal(database)
     with pytest.raises(StartError, match="create it with raftqd pg init"):
-        await schema.migrate(connection, NAME, init=False)
+        await migrate(init=False)
     latest = schema.migrations(NAME)[-1].version
     assert await schema.migrate(connection, NAME, init=True) == (0, latest)
     assert await schema.migrate(connection, NAME, init=True) == (latest, latest)
     await connection.execute(f"INSERT INTO {NAME}.schema_version VALUES (99)")
     assert "install a newer raftq" in await refusal(database)
     with pytest.raises(StartError, match="install a newer raftq"):
-        await schema.migrate(connection, NAME, init=False)
+        await migrate(init=False)
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
-    await connection.close()
+    connection.close()
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -57,9 +66,9 @@ async def test_check_and_migrate_refuse_a_schema_of_a_development_build(version:
     assert "development build" in await refusal(Database(shared_server().dsn, NAME))
     for init in (True, False):
         with pytest.raises(StartError, match=r"development build.*drop the schema"):
-            await schema.migrate(connection, NAME, init=init)
+            await migrate(init=init)
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
-    await connection.close()
+    connection.close()
 
 
 async def test_migrate_ignores_the_migration_table_of_an_application() -> None:
@@ -69,7 +78,16 @@ async def test_migrate_ignores_the_migration_table_of_an_application() -> None:
     )
     assert await schema.migrate(connection, NAME, init=True) == (0, schema.latest_version())
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
-    await connection.close()
+    connection.close()
+
+
+async def test_migrate_needs_only_to_own_an_empty_schema() -> None:
+    with closing(await emptied()) as connection:
+        await connection.execute(f"CREATE ROLE {NAME} LOGIN; CREATE SCHEMA AUTHORIZATION {NAME}")
+        await migrate(init=True, user=NAME)
+        async with node_over(Database(make_conninfo(shared_server().dsn, user=NAME), NAME)) as node:
+            assert node.backend.status().ready
+        await connection.execute(f"DROP SCHEMA {NAME} CASCADE; DROP ROLE {NAME}")
 
 
 @pytest.fixture
@@ -97,7 +115,7 @@ async def test_schema_upgrade_keeps_data(next_version: int) -> None:
     assert await connection.fetchval(f"SELECT added FROM {NAME}.store") == 7
     assert await connection.fetchval(f"SELECT task::json->>'id' FROM {NAME}.inbox") == "t"
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
-    await connection.close()
+    connection.close()
 
 
 async def test_concurrent_init_creates_one_schema() -> None:
@@ -108,7 +126,7 @@ async def test_concurrent_init_creates_one_schema() -> None:
     assert sorted(done) == [(0, latest), *[(latest, latest)] * 3]
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
     for opened in (*others, connection):
-        await opened.close()
+        opened.close()
 
 
 async def test_schema_script_matches_init() -> None:
@@ -123,7 +141,7 @@ async def test_schema_script_matches_init() -> None:
         assert len(made) > 30
     assert await schema.version_of(connection, NAME) == schema.migrations(NAME)[-1].version
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
-    await connection.close()
+    connection.close()
 
 
 @pytest.mark.parametrize("name", ["a b", "Raftq", "x;y", "", "1a"])
@@ -145,17 +163,16 @@ async def test_start_rejects_other_isolation_level(database: Database) -> None:
 
 @pytest.mark.parametrize("listens", [True, False])
 async def test_fetch_overrides_the_timeouts_of_the_role(database: Database, listens: bool) -> None:
-    database = with_setting(database, "lock_timeout=9000&statement_timeout=60000")
+    database = with_setting(database, "lock_timeout=9000 -c statement_timeout=60000")
     database = database._replace(listens=listens)
     connection = await connect(database)
     sql = "SELECT current_setting('lock_timeout'), current_setting('statement_timeout')"
-    assert tuple((await fetch(connection, database, sql))[0]) == ("0", "5600ms")
-    await connection.close()
+    assert (await connection.fetch(sql))[0] == ("0", "5600ms")
+    connection.close()
 
 
 def with_setting(database: Database, setting: str) -> Database:
-    sign = "&" if "?" in database.dsn else "?"
-    return database._replace(dsn=f"{database.dsn}{sign}{setting}")
+    return database._replace(dsn=make_conninfo(database.dsn, options=f"-c {setting}"))
 
 
 async def test_functions_that_disable_seqscan_disable_jit(database: Database) -> None:
@@ -165,5 +182,5 @@ async def test_functions_that_disable_seqscan_disable_jit(database: Database) ->
         " WHERE pronamespace = to_regnamespace($1) AND 'enable_seqscan=off' = ANY(proconfig)",
         database.schema,
     )
-    await connection.close()
+    connection.close()
     assert dict(map(tuple, rows)) == dict.fromkeys(("read", "append", "peek", "compact"), True)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from typing import Any, Final
 import asyncpg
 import pytest
 from tests.support.in_process.backend_subjects import Subject
+from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import FAST, PostgresServer, find_binaries
@@ -218,3 +220,21 @@ async def test_check_says_that_the_database_is_read_only(server, tmp_path):
             )
 
         await until(is_named)
+
+
+async def test_writes_resume_within_ten_seconds_after_a_silent_primary_is_replaced():
+    """The proxy's kernel still acknowledges packets, so only the node's own timeouts help."""
+    async with PostgresPair(is_synchronous=True) as pair, CuttingProxy(pair.primary.port) as proxy:
+        dsn = pair.place.dsn.replace(f":{pair.primary.port},", f":{proxy.port},")
+        async with node_over(Database(f"{dsn}?connect_timeout=60")) as node:
+            assert isinstance(await node.do(insert("before")), Modified)
+            with socket.create_server(("127.0.0.1", 0)) as silent:
+                proxy.server_port = silent.getsockname()[1]
+                proxy.fall_silent()
+                await pair.promote()
+                promoted_s = time.monotonic()
+                async with asyncio.timeout(10):
+                    while not isinstance(await node.do(insert("after")), Modified):
+                        await asyncio.sleep(0.05)
+                sys.stdout.write(f"writes resumed after {time.monotonic() - promoted_s:.1f} s\n")
+                assert sorted(await finish_all(node, "/a")) == ["after", "before"]

@@ -22,10 +22,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache
 from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Final
 
-import asyncpg
 import psycopg
 
 from free_ports import free_ports
@@ -49,25 +47,9 @@ UPDATE raftq.history_coverage SET coverage = '{}';
 DELETE FROM raftq.rejected; DELETE FROM raftq.permission;
 UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT, full_prefixes = DEFAULT;
 """
-_FIRST_OWN_TYPE: Final = 16_384  # types below are PostgreSQL's, the same in each database
 _numbers = count(1)
 _free: dict[str, list[str]] = {}  # schemas by server
 _control: dict[str, psycopg.Connection[Any]] = {}  # the connection that empties schemas, by server
-_ask_types = asyncpg.Connection._introspect_types
-_types: dict[frozenset[int], Any] = {}
-
-
-async def _know_types(self: Any, oids: Any, timeout: float | None) -> Any:
-    """Ask for PostgreSQL's own types once: each new connection does, and that is a fifth of its work for a test."""
-    asked = frozenset(oids)
-    if max(asked) >= _FIRST_OWN_TYPE:
-        return await _ask_types(self, oids, timeout)
-    if asked not in _types:
-        _types[asked], _ = await _ask_types(self, oids, timeout)
-    return _types[asked], SimpleNamespace(name="no statement")
-
-
-asyncpg.Connection._introspect_types = _know_types
 
 
 def find_binaries() -> Path:
@@ -257,7 +239,7 @@ async def _taken_schema(server: Server) -> str:
         await connection.execute(f"DROP SCHEMA IF EXISTS {name} CASCADE")
         await schema.migrate(connection, name, init=True)
     finally:
-        await connection.close()
+        connection.close()
     return name
 
 

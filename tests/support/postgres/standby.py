@@ -47,7 +47,7 @@ class PostgresPair:
     async def _start(self) -> None:
         self.primary.start()
         connection = await asyncpg.connect(self.primary.dsn)
-        await schema.migrate(connection, self._schema, init=True)
+        await connection.execute(schema.script(self._schema))
         await connection.close()
         self.primary.stop()
         copied = ("cp", "-a", str(self.primary.folder / "data"), str(self.standby.folder))

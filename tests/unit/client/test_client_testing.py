@@ -185,7 +185,7 @@ with InMemoryApp(app) as jobs:
     assert job.result() == 3
 with app.inline():
     assert add.enqueue().result() == 3
-print({"asyncpg", "msgpack", "prometheus_client", "pysyncobj", "structlog", "uvloop"} & sys.modules.keys())
+print({"psycopg", "msgpack", "prometheus_client", "pysyncobj", "structlog", "uvloop"} & sys.modules.keys())
 """
     command, env = [sys.executable, "-c", program], child_environment()
     assert subprocess.check_output(command, env=env, text=True) == "set()\n"

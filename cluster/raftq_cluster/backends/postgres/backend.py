@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
+from uuid import uuid4
 
 import structlog
 
@@ -114,9 +115,11 @@ class PostgresBackend(LogBackend):
         freezes: FreezeDetector | None = None,
     ) -> None:
         self._reads_format = NEWEST  # the newest log format that this node can read
+        node_id = node_id or f"pg-{uuid4().hex[:16]}"
+        database = database._replace(application_name=f"raftqd {node_id}")
         self._peers = Peers(database, node_id, NEWEST, self)
         self._peers.max_stored_bytes = admission.max_stored_bytes
-        super().__init__(clock or self._database_ms, self._peers.name, seed)
+        super().__init__(clock or self._database_ms, node_id, seed)
         # The database's clock minus the monotonic clock. This machine's clock stands in until the first append.
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
         self._database = database
@@ -152,7 +155,7 @@ class PostgresBackend(LogBackend):
                 pass
         except (UnusableLogError, PoisonEntryError) as error:
             raise StartError(self._fatal_message(error)) from error
-        except (*FAILURES, TimeoutError) as error:
+        except FAILURES as error:
             raise StartError(f"the database refuses this node: {error_message(error)}") from error
         finally:
             if not self._is_connected:
@@ -281,7 +284,7 @@ class PostgresBackend(LogBackend):
             is_incomplete = await log_connection.has_inbox_rows_after(
                 self._database, self._drain_inbox
             )
-        except (*FAILURES, StartError, TimeoutError) as error:
+        except (*FAILURES, StartError) as error:
             raise BackendError(UNAVAILABLE, error_message(error)) from error
         if is_incomplete:
             raise BackendError(UNAVAILABLE, _EXPORT_INCOMPLETE)
@@ -304,7 +307,7 @@ class PostgresBackend(LogBackend):
             await asyncio.sleep(PURGE_DELAY_S)
         try:
             await snapshots.delete_log_before(self._database, self._connection.epoch, index)
-        except (*FAILURES, StartError, TimeoutError) as error:
+        except (*FAILURES, StartError) as error:
             raise BackendError(UNAVAILABLE, error_message(error)) from error
 
     # --- the log ------------------------------------------------------------------------------
@@ -318,7 +321,7 @@ class PostgresBackend(LogBackend):
             self._has_work.clear()
             try:
                 await self._step()
-            except (*FAILURES, StartError, TimeoutError) as error:
+            except (*FAILURES, StartError) as error:
                 self._is_connected = False
                 reason = error_message(error)
                 if reason != self._last_failure:  # log each failure only once

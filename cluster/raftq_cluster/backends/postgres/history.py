@@ -5,22 +5,19 @@ stored, so the first node inserts the rows and the others skip them. The history
 never delays the log.
 """
 
-import asyncio
 import re
 from collections.abc import Callable, Generator, Sequence
 from functools import lru_cache
 from itertools import count
 from typing import Any, Final, TypeAlias, TypeVar
 
-import asyncpg
-
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
 from raftq_cluster.backends.postgres.connections import (
     FAILURES,
     Database,
+    Session,
     connect,
     error_message,
-    transaction,
 )
 from raftq_cluster.backends.postgres.log_connection import Position
 from raftq_cluster.backends.postgres.schema import in_schema
@@ -41,14 +38,16 @@ class PostgresHistory:
     def __init__(self, database: Database, position: Callable[[], Position | None]) -> None:
         self.used_bytes = 0
         self._position = position
-        self._reader = _Session(database, "ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        self._writer = _Session(database, "ISOLATION LEVEL READ COMMITTED")
+        self._schema = database.schema
+        self._reader = Session(lambda: connect(database))
+        self._writer = Session(lambda: connect(database))
 
     async def read(self, program: _Program[T]) -> T:
-        return await self._reader.run(program)
+        return await self._run(self._reader, "REPEATABLE READ READ ONLY", program)
 
     async def write(self, program: _Program[T]) -> T:
-        result, self.used_bytes = await self._writer.run(_locked(program, self._position()))
+        locked = _locked(program, self._position())
+        result, self.used_bytes = await self._run(self._writer, "READ COMMITTED", locked)
         return result
 
     async def compact(self) -> None:
@@ -61,6 +60,25 @@ class PostgresHistory:
         self._reader.close()
         self._writer.close()
 
+    async def _run(self, session: Session, isolation: str, program: _Program[T]) -> T:
+        """Run a program in one transaction."""
+        rows: Any = None
+        try:
+            async with (
+                session.use() as connection,
+                connection.transaction(f"ISOLATION LEVEL {isolation}", _IDLE_S),
+            ):
+                while True:
+                    try:
+                        sql, parameters = program.send(rows)
+                    except StopIteration as stop:
+                        result: T = stop.value
+                        return result
+                    rows = await connection.fetch(_translated(sql, self._schema), *parameters)
+        except (*FAILURES, StartError) as error:
+            detail = f"the job history cannot be used: {error_message(error)}"
+            raise BackendError(UNAVAILABLE, detail) from error
+
 
 def _locked(program: _Program[T], position: Position | None) -> _Program[tuple[T, int]]:
     """Run a program under the lock. Return its result, and the size of all rows afterwards."""
@@ -72,46 +90,6 @@ def _locked(program: _Program[T], position: Position | None) -> _Program[tuple[T
     result = yield from program
     ((used_bytes,),) = yield "SELECT coalesce(sum(bytes), 0)::bigint FROM raftq.history_usage", ()
     return result, used_bytes
-
-
-class _Session:
-    """A connection that runs one program at a time, each in a transaction of the given mode."""
-
-    def __init__(self, database: Database, mode: str) -> None:
-        self._database = database
-        self._mode = mode
-        self._connection: asyncpg.Connection | None = None
-        self._lock = asyncio.Lock()
-
-    async def run(self, program: _Program[T]) -> T:
-        async with self._lock:
-            try:
-                if self._connection is None or self._connection.is_closed():
-                    self._connection = await connect(self._database)
-                return await self._transaction(self._connection, program)
-            except BaseException as error:
-                self.close()  # which rolls the transaction back
-                if isinstance(error, (StartError, *FAILURES)):
-                    detail = f"the job history cannot be used: {error_message(error)}"
-                    raise BackendError(UNAVAILABLE, detail) from error
-                raise
-
-    async def _transaction(self, connection: asyncpg.Connection, program: _Program[T]) -> T:
-        database = self._database
-        rows: Any = None
-        async with transaction(connection, database, self._mode, _IDLE_S):
-            while True:
-                try:
-                    sql, parameters = program.send(rows)
-                except StopIteration as stop:
-                    result: T = stop.value
-                    return result
-                rows = await connection.fetch(_translated(sql, database.schema), *parameters)
-
-    def close(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.terminate()
 
 
 @lru_cache(maxsize=128)

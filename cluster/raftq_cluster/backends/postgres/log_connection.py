@@ -7,15 +7,15 @@ renew their leases. So the next append first logs the marker entry ``AFTER_GAP``
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
-
-import asyncpg
 
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.backends.postgres.inbox import Portion
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.config import StartError
@@ -53,7 +53,6 @@ _OLDER_INBOX_ROW: Final = """
 SELECT FROM {schema}.inbox
 WHERE pg_visible_in_snapshot(xid, $1::text::pg_snapshot) OR xid >= pg_snapshot_xmax(pg_current_snapshot()) LIMIT 1
 """
-_IDLE_S: Final = 5  # how long a paused node can hold the lock of the log behind a pooler
 
 
 class NotInLogError(Exception):
@@ -96,11 +95,8 @@ class StoreInfo(NamedTuple):
 async def read_store_info(database: Database) -> StoreInfo:
     """Read the facts about a store, over a connection of its own."""
     sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {database.schema}.store"  # noqa: S608 - validated name
-    connection = await connect(database)
-    try:
-        cluster_id, commit = (await fetch(connection, database, sql))[0]
-    finally:
-        connection.terminate()
+    with closing(await connect(database)) as connection:
+        ((cluster_id, commit),) = await connection.fetch(sql)
     return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})")
 
 
@@ -109,14 +105,10 @@ async def has_inbox_rows_after(database: Database, drain: Callable[[], Awaitable
 
     Uses a connection of its own.
     """
-    connection = await connect(database)
-    try:
-        ((before,),) = await fetch(connection, database, "SELECT pg_current_snapshot()::text")
+    with closing(await connect(database)) as connection:
+        before = await connection.fetchval("SELECT pg_current_snapshot()::text")
         await drain()
-        sql = _OLDER_INBOX_ROW.format(schema=database.schema)
-        return bool(await fetch(connection, database, sql, before))
-    finally:
-        connection.terminate()
+        return bool(await connection.fetch(_OLDER_INBOX_ROW.format(schema=database.schema), before))
 
 
 def is_full_reply(rows: Sequence[Row]) -> bool:
@@ -124,32 +116,19 @@ def is_full_reply(rows: Sequence[Row]) -> bool:
     return len(rows) >= MAX_ROWS or sum([len(row.entry) for row in rows]) >= MAX_BYTES
 
 
-async def fetch(connection: asyncpg.Connection, database: Database, sql: str, *values: Any) -> Any:
-    """Run one query and return its rows. After an error, close the connection, because nothing is rolled back.
-
-    Behind a connection pooler the query runs in an explicit transaction. Otherwise the pooler could send its prepare
-    and execute steps to different server connections.
-    """
-    if database.listens:  # there is no pooler
-        return await connection.fetch(sql, *values)
-    async with connections.transaction(connection, database, idle_s=_IDLE_S):
-        return await connection.fetch(sql, *values)
-
-
-async def connect(database: Database, seen_epoch: int = 0) -> asyncpg.Connection:
+async def connect(database: Database, seen_epoch: int = 0) -> Connection:
     """Connect, and check the schema, the isolation level, and that the log is not in an epoch before ``seen_epoch``.
 
     Raises:
-        FAILURES, StartError, TimeoutError: the connection or one of the checks failed.
+        FAILURES, StartError: the connection or one of the checks failed.
     """
     connection = await connections.connect(database)
     try:
-        async with connections.transaction(connection, database):
-            await schema.check(connection, database)
-            sql = _CHECK_SERVER.format(schema=database.schema)
-            _check_isolation(await connection.fetchval(sql, seen_epoch))
-    except BaseException:  # including a cancellation by the caller's timeout
-        connection.terminate()
+        await schema.check(connection, database)
+        sql = _CHECK_SERVER.format(schema=database.schema)
+        _check_isolation(await connection.fetchval(sql, seen_epoch))
+    except StartError:
+        connection.close()
         raise
     return connection
 
@@ -198,7 +177,7 @@ class LogConnection:
         self.epoch = 0  # the highest in any entry that this node has received
         self._reads_format = reads_format
         self._test_clock = test_clock
-        self._connection: asyncpg.Connection | None = None
+        self._connection: Connection | None = None
         self._needs_marker = True  # there may have been an outage since the last append
         select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5, $6)"
@@ -211,9 +190,9 @@ class LogConnection:
         """Connect if there is no open connection, and return whether it is new. Call this before the other methods.
 
         Raises:
-            FAILURES, StartError, TimeoutError: try again.
+            FAILURES, StartError: try again.
         """
-        if self._connection is not None and not self._connection.is_closed():
+        if self._connection is not None and not self._connection.is_closed:
             return False
         self.close()
         self._connection = await connect(self.database, self.epoch)
@@ -242,7 +221,7 @@ class LogConnection:
 
         Raises:
             NotInLogError: the log does not have ``after``.
-            FAILURES, StartError, TimeoutError: try again.
+            FAILURES, StartError: try again.
         """
         return await self._fetch_log(self._read_sql, after, inbox_seen)
 
@@ -258,7 +237,7 @@ class LogConnection:
         Raises:
             NotInLogError: the log does not have ``after``.
             UnusableLogError: the log has a newer format than this node can read.
-            FAILURES, StartError, TimeoutError: the batch may have been appended; call again.
+            FAILURES, StartError: the batch may have been appended; call again.
         """
         earlier: list[Row] = []
         self._needs_marker |= self._freezes.pop_freeze()
@@ -297,9 +276,10 @@ class LogConnection:
         return rows
 
     async def _fetch(self, sql: str, *values: Any) -> Any:
+        assert self._connection is not None
         try:
-            return await fetch(self._connection, self.database, sql, *values)
-        except asyncpg.PostgresError as error:
+            return await self._connection.fetch(sql, *values)
+        except ServerError as error:
             self.close()
             if error.sqlstate == _NOT_IN_LOG:
                 raise NotInLogError from None
@@ -314,4 +294,4 @@ class LogConnection:
         """Close the connection. Idempotent."""
         connection, self._connection, self._needs_marker = self._connection, None, True
         if connection is not None:
-            connection.terminate()
+            connection.close()

@@ -11,11 +11,10 @@ PostgreSQL commits transactions with a notification one at a time, which would s
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID, uuid4
 
-import asyncpg
 import structlog
 from msgspec import MsgspecError, msgpack
 
@@ -27,8 +26,9 @@ from raftq_cluster.backends.api import (
     WorkersOf,
     WorkerStatus,
 )
-from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
-from raftq_cluster.backends.postgres.log_connection import connect, fetch
+from raftq_cluster.backends.postgres.connections import FAILURES, Database, Session, error_message
+from raftq_cluster.backends.postgres.driver import Connection
+from raftq_cluster.backends.postgres.log_connection import connect
 from raftq_cluster.config import StartError
 from raftq_cluster.version import VERSION
 
@@ -131,7 +131,7 @@ class Peers:
 
     Args:
         database: the database and the schema.
-        name: this node's name; "" generates one.
+        name: this node's name.
         reads_format: the newest log format that this node can read.
         reader: reads the log.
     """
@@ -139,13 +139,13 @@ class Peers:
     def __init__(self, database: Database, name: str, reads_format: int, reader: Reader) -> None:
         self._database = database
         self.session = uuid4()
-        self.name = name or f"pg-{self.session.hex[:16]}"
+        self.name = name
         self._reads_format = reads_format
         self._reader = reader
         self._started_s = time.monotonic()
         self._channel = f"{database.schema}_log"
-        self._connection: asyncpg.Connection | None = None
-        self._connection_lock = asyncio.Lock()  # the connection runs only one query at a time
+        self._connection = Session(self._connect)
+        self._is_reachable = False  # stays True if a cancellation has closed the connection
         self._has_appended = asyncio.Event()
         self._was_notified = asyncio.Event()
         self._last_failure = ""  # the last failure that was logged
@@ -203,31 +203,24 @@ class Peers:
 
     async def close(self) -> None:
         """Delete this node's row from the table ``member``, and close the connection."""
-        async with self._connection_lock:
-            if self._connection is not None:
-                sql = f"DELETE FROM {self._database.schema}.member WHERE session = $1"  # noqa: S608 - validated name
-                await self._try_step(
-                    lambda connection: fetch(connection, self._database, sql, self.session)
-                )
-            self._disconnect()
+        if self._is_reachable:
+            sql = f"DELETE FROM {self._database.schema}.member WHERE session = $1"  # noqa: S608 - validated name
+            await self._try_fetch(sql, self.session)
+        self._connection.close()
 
     async def raise_format(self, number: int) -> bool:
         """Switch the log to format ``number``, over this connection. Return False if the database does not respond."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
-        async with self._connection_lock:
-            return await self._try_step(
-                lambda connection: fetch(connection, self._database, sql, number)
-            )
+        return await self._try_fetch(sql, number) is not None
 
     async def _heartbeat_loop(self) -> None:
         while True:
-            async with self._connection_lock:
-                if await self._try_step(self._update_members):
-                    await self._try_step(self._update_limits)
-            _raise_if_cancelled()
+            await self._update_members()
+            if self._is_reachable:
+                await self._update_limits()
             await asyncio.sleep(HEARTBEAT_S)
 
-    async def _update_members(self, connection: asyncpg.Connection) -> None:
+    async def _update_members(self) -> None:
         """Write this node's row to the table ``member``, and read the rows of the other nodes into ``others``."""
         database = self._database
         own_row = (
@@ -245,15 +238,14 @@ class Peers:
         sql = _UPDATE_MEMBERS.format(
             schema=database.schema, expiry_s=MEMBER_EXPIRY_S, no_wait=_NO_WAIT
         )
-        rows = await fetch(connection, database, sql, *own_row)
-        self.others = [
-            Peer._make(row)._replace(workers=_workers_of(row["workers"])) for row in rows
-        ]
+        if (rows := await self._try_fetch(sql, *own_row)) is not None:
+            peers = map(Peer._make, rows)
+            self.others = [peer._replace(workers=_workers_of(peer.workers)) for peer in peers]
 
-    async def _update_limits(self, connection: asyncpg.Connection) -> None:
+    async def _update_limits(self) -> None:
         sql = _UPDATE_LIMITS.format(schema=self._database.schema, no_wait=_NO_WAIT)
-        rows = await fetch(connection, self._database, sql, *self._reader.insert_limits())
-        _, self._rejection = rows[0]
+        if rows := await self._try_fetch(sql, *self._reader.insert_limits()):
+            _, self._rejection = rows[0]
 
     async def _refresh_loop(self) -> None:
         pause_s = HEARTBEAT_S if self._database.listens else POLL_S
@@ -270,57 +262,39 @@ class Peers:
         while True:
             await self._has_appended.wait()
             self._has_appended.clear()
-            async with self._connection_lock:
-                await self._try_step(self._notify)
-            _raise_if_cancelled()
+            await self._try_fetch(_NOTIFY, self._channel, str(self._reader.applied()))
 
-    async def _notify(self, connection: asyncpg.Connection) -> None:
-        await connection.execute(_NOTIFY, self._channel, str(self._reader.applied()))
-
-    async def _try_step(self, step: Callable[[asyncpg.Connection], Any]) -> bool:
-        """Run ``step`` and return whether it succeeded. After a failure, the next call opens a new connection."""
+    async def _try_fetch(self, sql: str, *values: Any) -> list[Any] | None:
+        """Return the rows of a statement, or None if it fails."""
         try:
-            await step(await self._ensure_connection())
-        except (*FAILURES, StartError, TimeoutError) as error:
-            self._disconnect()
+            async with self._connection.use() as connection:
+                rows = await connection.fetch(sql, *values)
+        except (*FAILURES, StartError) as error:
+            self._is_reachable = False
             reason = error_message(error)
             if reason != self._last_failure:  # log a repeated failure only once
                 self._last_failure = reason
                 _log.warning("a database query failed", reason=reason)
-            return False
+            return None
         self._last_failure = ""
-        return True
+        return rows
 
-    async def _ensure_connection(self) -> asyncpg.Connection:
-        if self._connection is None or self._connection.is_closed():
-            self._connection = await connect(self._database)
-            if self._database.listens:
-                await self._connection.add_listener(self._channel, self._on_notification)
-        return self._connection
+    async def _connect(self) -> Connection:
+        connection = await connect(self._database)
+        if self._database.listens:
+            connection.on_notification = self._on_notification
+            await connection.execute(f"LISTEN {self._channel}")
+        self._is_reachable = True
+        return connection
 
-    def _on_notification(self, _connection: Any, _pid: int, _channel: str, payload: Any) -> None:
+    def _on_notification(self, payload: bytes) -> None:
         """Handle a notification. Its payload is a log index, or empty if an application has inserted tasks."""
-        is_index = payload.isdecimal() and len(payload) <= _MAX_INDEX_DIGITS
+        is_index = payload.isdigit() and len(payload) <= _MAX_INDEX_DIGITS
         if not is_index or int(payload) > self._reader.applied():
             self._was_notified.set()
 
-    def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.terminate()
 
-
-def _raise_if_cancelled() -> None:
-    """Raise ``CancelledError`` if this task was cancelled.
-
-    The driver can turn a cancellation into one of its own errors, which ``_try_step`` catches.
-    """
-    task = asyncio.current_task()
-    if task is not None and task.cancelling():
-        raise asyncio.CancelledError
-
-
-def _workers_of(data: bytes) -> tuple[WorkerStatus, ...]:
+def _workers_of(data: Any) -> tuple[WorkerStatus, ...]:
     try:
         return _decode_workers(data)
     except MsgspecError:  # written by a newer version

@@ -6,13 +6,14 @@ it can read or append. That includes a node that did not raise and was frozen or
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import uuid4
 
 from raftq_cluster.backends.api import Admission
 from raftq_cluster.backends.poison_entry import Entry, Recovery
 from raftq_cluster.backends.postgres import inbox, snapshots
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
 from raftq_cluster.config import StartError
@@ -45,7 +46,7 @@ class Replayed(NamedTuple):
 
 
 async def replay(
-    connection: Any, database: Database, recovery: Recovery, admission: Admission | None
+    connection: Connection, database: Database, recovery: Recovery, admission: Admission | None
 ) -> Replayed:
     """Load the snapshot and replay the log after it. With ``admission``, add the valid tasks of the inbox.
 
@@ -85,13 +86,13 @@ def _entries(machine: Machine, rows: Sequence[Row]) -> Iterator[Entry]:
         yield Entry(row.log_index, row.at_ms, *decode_row(row))
 
 
-async def running_nodes(connection: Any, database: Database) -> list[str]:
+async def running_nodes(connection: Connection, database: Database) -> list[str]:
     """Return the names of the nodes that have sent a heartbeat within ``RUNNING_S``."""
     rows = await connection.fetch(_RUNNING_NODES.format(schema=database.schema), RUNNING_S)
     return [name for (name,) in rows]
 
 
-async def replace_log(connection: Any, database: Database, replayed: Replayed) -> None:
+async def replace_log(connection: Connection, database: Database, replayed: Replayed) -> None:
     """Make the replayed state the snapshot, and delete the log before its last entry. The inbox keeps its new tasks.
 
     Raises:

@@ -12,9 +12,8 @@ from functools import cache
 from importlib.resources import files
 from typing import Final, NamedTuple
 
-import asyncpg
-
 from raftq_cluster.backends.postgres.connections import SCHEMA, Database
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 
 # Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
@@ -22,6 +21,10 @@ SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _LOCK_KEY: Final = (7677, 1)  # the advisory lock that serializes schema changes
 _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
+# IF NOT EXISTS would need the privilege CREATE on the database even if the schema exists.
+_CREATE_SCHEMA: Final = """\
+DO $$ BEGIN IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '{schema}') THEN CREATE SCHEMA {schema}; END IF; END $$;
+"""
 
 
 class Migration(NamedTuple):
@@ -55,13 +58,13 @@ def in_schema(sql: str, schema: str) -> str:
 
 def script(schema: str) -> str:
     """Return one ``psql`` script that creates the schema and runs all migrations."""
-    parts = ["BEGIN;", f"CREATE SCHEMA {schema};"]
+    parts = ["BEGIN;", _CREATE_SCHEMA.format(schema=schema)]
     for migration in migrations(schema):
         parts += [migration.sql, _record_migration_sql(schema, migration.version) + ";"]
     return "\n".join([*parts, "COMMIT;", ""])
 
 
-async def version_of(connection: asyncpg.Connection, schema: str) -> int:
+async def version_of(connection: Connection, schema: str) -> int:
     """Return the version of the schema, or 0 if it does not exist.
 
     Raises:
@@ -70,7 +73,7 @@ async def version_of(connection: asyncpg.Connection, schema: str) -> int:
     # Builds before 0.1 numbered their versions differently, in the table ``migration``. An application can have a table
     # of that name too, so raftq's function ``insert_bytes`` must exist as well.
     # ``pg_tables`` is current, whereas ``to_regclass`` can remember a miss from before a wait for the lock.
-    has_versions, is_development = await connection.fetchrow(
+    ((has_versions, is_development),) = await connection.fetch(
         "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'schema_version'),"
         " to_regclass($2) IS NOT NULL AND to_regproc($3) IS NOT NULL",
         schema,
@@ -90,7 +93,7 @@ async def version_of(connection: asyncpg.Connection, schema: str) -> int:
     return 0
 
 
-async def check(connection: asyncpg.Connection, database: Database) -> None:
+async def check(connection: Connection, database: Database) -> None:
     """Check that the schema has the version that this node needs.
 
     Raises:
@@ -111,7 +114,7 @@ async def check(connection: asyncpg.Connection, database: Database) -> None:
         raise _too_new_error(database.schema, version, wanted)
 
 
-async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) -> tuple[int, int]:
+async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[int, int]:
     """Migrate the schema to the latest version, and return its versions before and after.
 
     Args:
@@ -128,7 +131,7 @@ async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) ->
     if await version_of(connection, schema) == latest_version():
         return latest_version(), latest_version()
     async with connection.transaction():
-        await connection.execute("SELECT pg_advisory_xact_lock($1, $2)", *_LOCK_KEY)
+        await connection.fetch("SELECT pg_advisory_xact_lock($1, $2)", *_LOCK_KEY)
         before = await version_of(connection, schema)
         if not before and not init:
             raise StartError(f"the database has no schema {schema}: create it with raftqd pg init")
@@ -136,7 +139,7 @@ async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) ->
         if before > wanted:
             raise _too_new_error(schema, before, wanted)
         if not before:
-            await connection.execute(f"CREATE SCHEMA IF NOT EXISTS {schema}")
+            await connection.execute(_CREATE_SCHEMA.format(schema=schema))
         after = before
         for migration in migrations(schema):
             if migration.version > before:
@@ -166,7 +169,7 @@ def check_name(schema: str) -> None:
         )
 
 
-async def _check_server(connection: asyncpg.Connection) -> None:
+async def _check_server(connection: Connection) -> None:
     number = int(await connection.fetchval("SELECT current_setting('server_version_num')"))
     if number < _OLDEST_SERVER:
         raise StartError(f"the server is PostgreSQL {number // 10_000}; 13 or later is needed")

@@ -7,23 +7,19 @@ are called here are in ``sql/0001_log.sql``. No statement reads, writes or delet
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 import structlog
 
 from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_paused
-from raftq_cluster.backends.postgres.connections import (
-    FAILURES,
-    Database,
-    error_message,
-    transaction,
-)
+from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import (
     START,
     Position,
     UnusableLogError,
     connect,
-    fetch,
 )
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS
@@ -75,13 +71,13 @@ async def load(database: Database, epoch: int) -> LoadedState:
 
     Raises:
         UnusableLogError: the snapshot is damaged, or was written by a newer version.
-        FAILURES, StartError, TimeoutError: try again.
+        FAILURES, StartError: try again.
     """
     connection = await connect(database, epoch)
     restore, position = SnapshotRestore(NEWEST), START
     try:
         with gc_paused():
-            async with transaction(connection, database, "ISOLATION LEVEL REPEATABLE READ"):
+            async with connection.transaction("ISOLATION LEVEL REPEATABLE READ"):
                 async for index, id_, log_format, records in _parts(connection, database.schema):
                     if log_format > NEWEST:
                         raise UnusableLogError(
@@ -95,14 +91,14 @@ async def load(database: Database, epoch: int) -> LoadedState:
     except (CodecError, MachineError) as error:
         raise _damaged_error(database, error) from error
     finally:
-        connection.terminate()
+        connection.close()
     if position != START and not restore.complete:
         raise _damaged_error(database, "its end is missing")
     return LoadedState(restore.machine, position)
 
 
-async def _parts(connection: Any, schema: str) -> AsyncIterator[Any]:
-    """Yield the rows of the snapshot. A cursor of asyncpg would leave a prepared statement in a pooled connection."""
+async def _parts(connection: Connection, schema: str) -> AsyncIterator[Any]:
+    """Yield the rows of the snapshot, a few for each statement."""
     sql, first = _LOAD.format(schema=schema), 0
     while rows := await connection.fetch(sql, first, _PARTS_PER_STATEMENT):
         first += _PARTS_PER_STATEMENT
@@ -188,7 +184,7 @@ class SnapshotWriter:
             connection = await connect(self._database, epoch)
             # Use one transaction, so that a crash leaves nothing behind and other nodes see the old snapshot until the
             # new one is complete.
-            async with transaction(connection, self._database):
+            async with connection.transaction():
                 is_writing = await self._prepare_write(connection, position)
                 if is_writing:
                     await store(connection, self._database.schema, snapshot, log_format, position)
@@ -196,17 +192,17 @@ class SnapshotWriter:
                 self._latest_index = position.log_index
                 self._last_write_s = time.monotonic() - began_s
             sql = f"SELECT {self._database.schema}.compact($1, $2)"
-            while (await fetch(connection, self._database, sql, ENTRIES_KEPT, BYTES_KEPT))[0][0]:
+            while await connection.fetchval(sql, ENTRIES_KEPT, BYTES_KEPT):
                 pass
-        except (*FAILURES, StartError, TimeoutError) as error:
+        except (*FAILURES, StartError) as error:
             _log.warning("the log was not compacted", reason=error_message(error))
         finally:
             self._task = None
             snapshot.close()
             if connection is not None:
-                connection.terminate()
+                connection.close()
 
-    async def _prepare_write(self, connection: Any, position: Position) -> bool:
+    async def _prepare_write(self, connection: Connection, position: Position) -> bool:
         """Take the snapshot lock and return True.
 
         Return False instead if another node is writing a snapshot, or has written one that this node did not know of.
@@ -220,33 +216,30 @@ class SnapshotWriter:
             return False
         # Fail if the log no longer has this entry. Otherwise the snapshot would bring back commits that a failover has
         # lost.
-        await connection.execute(f"SELECT {schema}.check_node($1, $2)", *position)
+        await connection.fetch(f"SELECT {schema}.check_node($1, $2)", *position)
         return True
 
 
 async def delete_log_before(database: Database, epoch: int, index: int) -> None:
     """Delete all entries before ``index``, which the snapshot must cover. Raises as :func:`load` does."""
-    connection = await connect(database, epoch)
-    try:
+    with closing(await connect(database, epoch)) as connection:
         sql = _COMPACT_BEFORE.format(schema=database.schema)
-        while (await fetch(connection, database, sql, index))[0][0]:
+        while await connection.fetchval(sql, index):
             pass
-    finally:
-        connection.terminate()
 
 
 async def store(
-    connection: Any, schema: str, snapshot: Snapshot, log_format: int, position: Position
+    connection: Connection, schema: str, snapshot: Snapshot, log_format: int, position: Position
 ) -> None:
     """Replace the snapshot. The caller has begun a transaction, and holds the snapshot lock."""
     count = await connection.fetchval(f"SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot")  # noqa: S608 - validated name
     for first in range(0, count, _PARTS_PER_STATEMENT):
-        await connection.execute(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)
+        await connection.fetch(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)
     encode = FORMATS[log_format].encode_chunk
     sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
     parts = (data for records in snapshot for data in _encode_parts(records, encode))
     for part, data in enumerate(parts):
-        await connection.execute(sql, position.log_index, part, position.id, log_format, data)
+        await connection.fetch(sql, position.log_index, part, position.id, log_format, data)
 
 
 def _encode_parts(

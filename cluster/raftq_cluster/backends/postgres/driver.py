@@ -1,0 +1,176 @@
+"""Run statements on a libpq connection from the event loop, each in one round trip.
+
+psycopg connects and converts values. Its cursors are not used, because they answer a timeout with a cancel request,
+which would end a commit's wait for a synchronous standby (decision 8). The calls below follow the chapters
+"Asynchronous Command Processing" and "Pipeline Mode" of libpq's manual.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import psycopg
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.pq import DiagnosticField, ExecStatus, Format, TransactionStatus
+from psycopg.pq.abc import PGresult
+
+_MAX_PREPARED: Final = 100  # further statements of a connection are parsed each time
+_SET_TIMEOUTS: Final = (
+    "SELECT set_config('statement_timeout', '{}', true), set_config('lock_timeout', '0', true)"
+)
+
+
+class ServerError(psycopg.DatabaseError):
+    """A statement has failed. ``sqlstate`` is empty if libpq reports the error, as for a lost connection."""
+
+    def __init__(self, result: PGresult) -> None:
+        message = result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message
+        super().__init__(message.decode(errors="replace"))
+        self.sqlstate = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
+
+
+class Connection:
+    """Runs one statement at a time. Any error or cancellation closes the connection, which rolls back.
+
+    Args:
+        opened: a new connection, which this object now owns.
+        timeout_s: a slower statement raises ``TimeoutError``; None means no timeout.
+        server_timeout_ms: the server's ``statement_timeout``, which a connection without a session sets each time.
+        has_session: whether settings and prepared statements outlive a transaction. Behind a pooler they do not.
+    """
+
+    def __init__(
+        self,
+        opened: psycopg.AsyncConnection[Any],
+        timeout_s: float | None,
+        server_timeout_ms: int,
+        *,
+        has_session: bool,
+    ) -> None:
+        self.is_closed = False
+        self.on_notification: Callable[[bytes], None] = lambda _payload: None
+        self._libpq = opened.pgconn
+        self._converter = Transformer(opened)
+        self._timeout_s = timeout_s
+        self._set_timeouts = _SET_TIMEOUTS.format(server_timeout_ms)
+        self._has_session = has_session
+        self._prepared: dict[str, bytes] = {}
+        self._loop = asyncio.get_running_loop()
+        self._has_progressed = asyncio.Event()
+        # After an error, libpq closes its descriptor while the event loop would still watch it.
+        self._socket = os.dup(self._libpq.socket)
+        self._loop.add_reader(self._socket, self._on_readable)
+
+    async def fetch(self, sql: str, *values: Any) -> list[Any]:
+        """Run one statement with the parameters $1, $2 and so on, and return its rows as tuples.
+
+        Outside :meth:`transaction`, the statement has committed when this returns.
+        """
+        result = await self._round_trip(self._send_statement, sql, values)
+        self._converter.set_pgresult(result)
+        rows = self._converter.load_rows(0, result.ntuples, tuple)
+        result.clear()
+        return rows
+
+    async def fetchval(self, sql: str, *values: Any) -> Any:
+        """Return the first column of a statement's first row, or None if it has no rows."""
+        rows = await self.fetch(sql, *values)
+        return rows[0][0] if rows else None
+
+    async def execute(self, script: str) -> None:
+        """Run any number of statements without parameters."""
+        await self._round_trip(self._libpq.send_query, script.encode())
+
+    @asynccontextmanager
+    async def transaction(self, mode: str = "", idle_s: int = 60) -> AsyncIterator[None]:
+        """Run a transaction. ``mode`` follows ``BEGIN``. The server ends it if this process pauses for ``idle_s``."""
+        idle = f"SET LOCAL idle_in_transaction_session_timeout = '{idle_s}s'"
+        await self.execute(f"BEGIN {mode}; {idle}; {self._set_timeouts}")
+        try:
+            yield
+        except BaseException:
+            self.close()  # ROLLBACK could wait for the database again
+            raise
+        await self.execute("COMMIT")
+
+    def close(self) -> None:
+        """Close the connection without waiting for the server. Idempotent."""
+        if not self.is_closed:
+            self.is_closed = True
+            self._loop.remove_reader(self._socket)
+            self._loop.remove_writer(self._socket)
+            os.close(self._socket)
+            self._libpq.finish()
+            self._has_progressed.set()
+
+    def _send_statement(self, sql: str, values: Sequence[Any]) -> None:
+        """Queue a pipeline, which the server runs as one transaction. It infers the types of the parameters."""
+        libpq, name = self._libpq, self._prepared.get(sql)
+        dumped = self._converter.dump_sequence(values, [_format_of(value) for value in values])
+        libpq.enter_pipeline_mode()
+        if not self._has_session and libpq.transaction_status == TransactionStatus.IDLE:
+            libpq.send_query_params(self._set_timeouts.encode(), None)
+        if name is None:
+            name = b""
+            if self._has_session and len(self._prepared) < _MAX_PREPARED:
+                name = self._prepared[sql] = b"s%d" % len(self._prepared)
+            libpq.send_prepare(name, sql.encode())
+        libpq.send_query_prepared(name, dumped, self._converter.formats, Format.BINARY)
+        libpq.pipeline_sync()
+
+    async def _round_trip(self, send: Callable[..., None], *arguments: Any) -> PGresult:
+        """Call ``send``, and return the last result once the server is ready for more, and so has committed."""
+        libpq, results = self._libpq, list[PGresult]()
+        try:
+            send(*arguments)
+            async with asyncio.timeout(self._timeout_s):
+                while (result := await self._next_result()) is not None or libpq.pipeline_status:
+                    if result is None:  # between two statements of a pipeline
+                        continue
+                    if result.status == ExecStatus.FATAL_ERROR:
+                        raise ServerError(result)  # noqa: TRY301 - every error closes the connection
+                    if result.status == ExecStatus.PIPELINE_SYNC:
+                        libpq.exit_pipeline_mode()
+                        break
+                    results.append(result)
+        except BaseException:
+            self.close()
+            raise
+        self._deliver_notifications()
+        return results[-1]
+
+    async def _next_result(self) -> PGresult | None:
+        while not self.is_closed:
+            has_output = self._libpq.flush()
+            if not self._libpq.is_busy():
+                return self._libpq.get_result()
+            if has_output:
+                self._loop.add_writer(self._socket, self._on_writable)
+            self._has_progressed.clear()
+            await self._has_progressed.wait()
+        raise ConnectionError("the connection was lost")
+
+    def _on_writable(self) -> None:
+        self._loop.remove_writer(self._socket)
+        self._has_progressed.set()
+
+    def _on_readable(self) -> None:
+        try:
+            self._libpq.consume_input()
+        except psycopg.OperationalError:
+            self.close()
+        else:
+            self._deliver_notifications()
+            self._has_progressed.set()
+
+    def _deliver_notifications(self) -> None:
+        while notification := self._libpq.notifies():
+            self.on_notification(notification.extra)
+
+
+def _format_of(value: Any) -> PyFormat:
+    """Return the binary format for bytes and lists of them. Only text fits whichever type the server infers."""
+    is_bytes = type(value) is bytes or (type(value) is list and bytes in map(type, value))
+    return PyFormat.BINARY if is_bytes else PyFormat.TEXT

@@ -1,0 +1,42 @@
+"""A statement is reported only after its commit, and is never cancelled."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+from tests.support.postgres.nodes import person_at, until
+
+from raftq_cluster.backends.postgres.connections import Database, connect
+from raftq_cluster.backends.postgres.driver import ServerError
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.mark.parametrize("listens", [True, False])
+async def test_fetch_raises_if_the_commit_fails_after_the_rows(
+    database: Database, listens: bool
+) -> None:
+    connection = await connect(database._replace(listens=listens))
+    await connection.execute("CREATE TEMP TABLE t (n integer UNIQUE INITIALLY DEFERRED)")
+    with pytest.raises(ServerError, match="duplicate key"):
+        await connection.fetch("INSERT INTO t VALUES (1), (1) RETURNING n")
+    assert connection.is_closed
+
+
+async def test_fetch_transfers_more_than_the_socket_buffers(database: Database) -> None:
+    values = [None, bytes(range(256)) * 40_000]
+    with closing(await connect(database)) as connection:
+        assert await connection.fetchval("SELECT $1::bytea[]", values) == values
+
+
+async def test_fetch_that_is_cancelled_sends_no_cancel_request(database: Database) -> None:
+    """The request would end a commit's wait for its standby, and other nodes would see an unreplicated entry."""
+    table, connection = f"{database.schema}.permission", await connect(database)
+    async with person_at(database) as person:
+        async with person.transaction():
+            await person.execute(f"LOCK TABLE {table}")
+            insert = asyncio.create_task(connection.fetch(f"INSERT INTO {table} VALUES ('r', '*')"))
+            await until(lambda: person.fetch("SELECT FROM pg_locks WHERE NOT granted"))
+            insert.cancel()
+            await asyncio.wait([insert])
+        await until(lambda: person.fetch(f"SELECT FROM {table}"))
