@@ -8,8 +8,6 @@ from datetime import datetime
 from math import inf
 from typing import Final, Self
 
-from msgspec import UNSET
-
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
 from raftq.jobs.definition import InMemory
@@ -153,6 +151,6 @@ class InMemoryApp:
 
 
 def _may_have_work(queue: Queue, now_ms: int) -> bool:
-    # A claim that waits for the rate limit is woken up to WAKE_MS late.
-    is_rate_limited = queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
+    # A claim that waits for the rate limit is woken at the next multiple of WAKE_MS.
+    is_rate_limited = (queue.next_claim_at or 0) > now_ms - now_ms % WAKE_MS
     return queue.claimed > 0 or not is_rate_limited

@@ -3,8 +3,11 @@
 import asyncio
 import threading
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
 
 import raftq
 from raftq import App, AsyncClient, JobFailed, Unavailable
@@ -286,3 +289,55 @@ def test_in_memory_app_restores_absent_client():
     with tested.queue.client() as client:
         adopt_client(other, client)
         assert other.client is client
+
+
+def starts_of(
+    advances_s: list[int], delays_s: list[int], again_s: int = 0, **options: Any
+) -> list[float]:
+    """Return when jobs with these delays start. With ``again_s``, each is retried once, and a workflow adds another."""
+    shop, starts = App("/shop"), []
+
+    @shop.job(order="fifo", **options)
+    async def sync() -> None:
+        starts.append(memory.queue.clock.monotonic())
+        if again_s and not raftq.current_job().attempt:
+            raise raftq.RetryError("busy", delay=again_s)
+
+    @shop.workflow
+    async def later(flow: raftq.AsyncFlow) -> None:
+        await flow.sleep(again_s + 0.5)
+        await flow.child(sync.options(group="g"))
+
+    with InMemoryApp(shop, now=datetime(2030, 1, 1, 0, 0, 0, 250_000, UTC)) as memory:
+        for delay_s in delays_s:
+            sync.options(delay=delay_s, group="g").enqueue()
+        if again_s:
+            later.enqueue()
+        for seconds in advances_s:
+            memory.advance(seconds)
+    return starts
+
+
+def test_advance_starts_jobs_of_slow_rate_on_time():
+    assert starts_of([3_600], [0, 1, 2, 3], rate="1/m") == [0, 60, 120, 180]
+
+
+@settings(max_examples=max(10, settings().max_examples // 10), phases=[Phase.generate])
+@given(
+    advances_s=st.lists(st.integers(0, 200), min_size=2, max_size=5),
+    delays_s=st.lists(st.integers(0, 100), max_size=4),
+    again_s=st.integers(0, 70),
+    options=st.fixed_dictionaries(
+        {},
+        optional={
+            "rate": st.sampled_from(["1/m", "7/m", "100/h", "3/s"]),
+            "rate_per_group": st.sampled_from(["2/m", "7/m"]),
+            "max_running": st.just(1),
+            "expires": st.just("45100ms"),
+            "schedule": st.just("101s"),
+        },
+    ),
+)
+def test_advance_in_one_step_equals_many_short_ones(advances_s, delays_s, again_s, options):
+    in_one_step = starts_of([sum(advances_s)], delays_s, again_s, **options)
+    assert in_one_step == starts_of(advances_s, delays_s, again_s, **options)
