@@ -252,6 +252,31 @@ class LeaseRenewer:
         except PermissionDenied:
             self._mark_lost(lease, "forbidden")
 
+    async def write_with(
+        self, task: Task, value: object, commit: Callable[[Change], Awaitable[Exception | None]]
+    ) -> bool:
+        """Write a task's value now, in a request that ``commit`` sends, and whose error it returns.
+
+        Return False if no such request was applied. The value is then written later, like any other.
+        """
+        lease = self._leases.get(task.id)
+        while lease is not None and not lease.end_reason:
+            await self.freeze(lease)
+            self._begin_request([lease])
+            self.unfreeze(lease)
+            lease.context.change_value(value)
+            write = _write_of(lease)
+            try:
+                error = await commit(write.change)
+                await self.read_again([lease])
+            finally:
+                self._end_request([lease])
+            if error is None:
+                write.mark_written()
+            if error is None or lease.task.version == write.change.version:
+                return error is None
+        return False
+
     # --- fallback -------------------------------------------------------------------------------
 
     def overdue(self, fraction: float) -> list[Lease]:

@@ -72,6 +72,7 @@ class Draft(NamedTuple):
     inserts: Sequence[Insert] = ()
     changes: Sequence[Change] = ()
     appends: Sequence[Append] = ()
+    value: object = None  # a new one for the task, with its progress
 
 
 class Bookmark(NamedTuple):
@@ -176,9 +177,14 @@ class Journal:
             RaftqError: the node has refused the request. Only without children is a full store waited for.
         """
         text = Raw(msgspec.json.encode(draft.entry))
-        error = await self._commit(
-            self._parts(draft, text), 0 if draft.inserts else FULL_STORE_WAIT_S
-        )
+        parts, error = self._parts(draft, text), None
+        # If only the progress does not fit, the entry must still be stored.
+        if draft.value is None or not await self._services.leases.write_with(
+            self._task,
+            draft.value,
+            lambda own: self._commit(replace(parts, changes=[*parts.changes, own]), 0),
+        ):
+            error = await self._commit(parts, 0 if draft.inserts else FULL_STORE_WAIT_S)
         if isinstance(error, DependencyError):
             if any(part.id == self._task.id for part in error.failed):
                 raise Snooze(0)

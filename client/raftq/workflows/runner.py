@@ -315,6 +315,12 @@ class Runner:
             self._progress = self._endings.progress = self._machine.progress
         return has_changed
 
+    def _value_for(self, entry: wire.Entry) -> object:
+        """Return the task's new value if the entry consumes a signal, because its sender may read the progress at once."""
+        if (entry.read or entry.held) and (self._note_progress() or self._endings.progress):
+            return status.with_progress(self._task.value, self._progress)
+        return None
+
     def _end_claim(self) -> Completion:
         self._note_progress()
         if not self._machine.is_over():
@@ -438,7 +444,14 @@ class Runner:
             entry = self._entry(now_ms, fed, commands, inserts)
             try:
                 await self._journal.append(
-                    Draft(entry, mail_count, [*inserts.values()], changes, copies)
+                    Draft(
+                        entry,
+                        mail_count,
+                        [*inserts.values()],
+                        changes,
+                        copies,
+                        self._value_for(entry),
+                    )
                 )
             except RaftqError as error:
                 if not inserts:
@@ -478,7 +491,9 @@ class Runner:
         entry = self._entry(now_ms, fed, commands, inserts)
         childless = self._entry(now_ms, fed, _limited(commands, 0), {}) if inserts else entry
         draft = Draft(entry, mail_count, [*inserts.values()])
-        self._journal.defer(draft, fallback=Draft(childless, mail_count))
+        self._journal.defer(
+            draft, fallback=Draft(childless, mail_count, value=self._value_for(entry))
+        )
         self._record(commands, entry)
 
     def _inserts_of(

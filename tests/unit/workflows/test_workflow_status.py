@@ -454,3 +454,29 @@ def test_map_counts_a_requeued_child_once(app, jobs, log):
     jobs.advance()
     assert [(it.items, it.done, it.failed) for it in handle.read().maps] == [(2, 2, 0)]
     assert all(step.began for step in handle.read().steps)
+
+
+@pytest.mark.parametrize("obstacle", [None, "changed", "full"])
+def test_progress_is_stored_with_entry_that_consumes_signal(app, jobs, log, obstacle):
+    def prepare():
+        if obstacle == "changed":
+            task = app.client.task(handle.id)
+            with jobs.queue.client(task.claimant) as other:
+                other.modify(changes=[task.change(priority=1)])
+
+    def save():
+        log.append(handle.status().progress)
+
+    @app.workflow
+    async def seats(flow):
+        await flow.step(prepare)
+        flow.progress = await flow.receive("seats", int)
+        if obstacle == "full" and not log:
+            jobs.queue.fail_next("modify", raftq.TooLarge("no room for the progress"))
+        await flow.step(save)
+
+    handle = seats.enqueue()
+    handle.send("seats", 5)
+    jobs.advance()
+    assert log == [5] or (obstacle, log) == ("full", [None])
+    assert (handle.status().state, handle.status().progress) == ("finished", 5)
