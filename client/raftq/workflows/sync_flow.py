@@ -161,9 +161,9 @@ class Flow(BaseFlow):
         self._await(lambda flow: flow.sleep_until(at))
 
     @overload
-    def receive(self, name: str, *, timeout: Duration | None = None) -> Any: ...
-    @overload
     def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...
+    @overload
+    def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = None) -> Any: ...
     def receive(self, name: str, type_: Any = Any, *, timeout: Duration | None = None) -> Any:
         """Return the value of the oldest unread signal with this name. Raises TimeoutError."""
         return self._await(lambda flow: flow.receive(name, type_, timeout=timeout))

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Raw
 
 from raftq.errors import InvalidRequest
-from raftq.jobs.serialization.arguments import Result
+from raftq.jobs.serialization.arguments import Result, check_hint
 from raftq.jobs.serialization.header import Zones
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
 from raftq.model.values import encode_value
@@ -142,7 +142,7 @@ class StepResult(Result):
         super().__init__(function)
         self._adapter: Any = None
         try:
-            self.check_result()
+            check_hint(self._result_type, "result", with_pydantic=False)
         except TypeError:
             if "pydantic" not in sys.modules:
                 raise

@@ -128,7 +128,7 @@ def test_arguments_round_trip_many_types() -> None:
     assert arguments.decode(document, decode_custom) == (positional, named)
 
 
-@pytest.mark.parametrize("hint", [str | Path, list[date | str], Guest, Customer | int])
+@pytest.mark.parametrize("hint", [str | Path, list[date | str], Guest])
 def test_job_decorator_rejects_union_ambiguous_in_json(hint: Any) -> None:
     def take(value: Any) -> None: ...
     def give() -> Any: ...

@@ -23,6 +23,7 @@ import msgspec
 
 from raftq.jobs.migration_hints import hint_for_call
 from raftq.jobs.serialization.header import HEADER, ZONES, Zones, read_header
+from raftq.jobs.serialization.pydantic_hints import adapter_of
 from raftq.jobs.serialization.round_trip import compare
 from raftq.jobs.serialization.zones import with_zones
 from raftq.model.values import to_plain
@@ -252,13 +253,15 @@ def _with_keywords(named: dict[str, Any], name: str, keywords: dict[str, Any]) -
 
 
 def encode_custom(value: Any) -> Any:
-    """Encode a path, a pydantic model, or an instance of a subclass of a string or number type.
+    """Encode a path, a pydantic model or URL, or an instance of a subclass of a string or number type.
 
     Raises:
         TypeError: the value is none of these, or it has a secret that pydantic would mask.
     """
     if isinstance(value, os.PathLike):
         return os.fspath(value)
+    if hasattr(value, "unicode_string"):
+        return str(value)
     try:
         if not hasattr(value, "model_dump"):
             return to_plain(value)
@@ -304,6 +307,8 @@ def decode(value: object, type_: Any, name: str, hook: DecodeHook = decode_custo
         TypeError: the value does not match the type.
     """
     try:
+        if (adapter := adapter_of(type_)) is not None:
+            return adapter.validate_json(msgspec.json.encode(value))
         return msgspec.convert(value, type_, str_keys=True, dec_hook=hook)
     except NameError as error:
         raise TypeError(
@@ -337,10 +342,11 @@ def _is_unchanged(original: Any, encoded: Any, decoded: Any) -> bool:
     return type(original) in {dict, list} and bool(encoded == original) and bool(encoded == decoded)
 
 
-def check_hint(type_: Any, name: str) -> None:
+def check_hint(type_: Any, name: str, *, with_pydantic: bool = True) -> None:
     """Refuse a type hint that cannot be decoded, such as ``str | UUID``, where both types are JSON strings."""
     try:
-        msgspec.convert(None, type_)  # any value will do, because msgspec checks the type first
+        if not with_pydantic or adapter_of(type_) is None:
+            msgspec.convert(None, type_)  # any value will do: msgspec checks the type first
     except (msgspec.ValidationError, NameError):  # usable, or its class is defined later
         return
     except TypeError as error:
@@ -379,5 +385,7 @@ def _hints_of(function: Callable[..., Any]) -> tuple[dict[str, Any], set[str]]:
         # Resolve each hint separately, because get_type_hints fails as a whole if one of them is unknown.
         with suppress(NameError, TypeError, AttributeError):
             holder: Any = SimpleNamespace(__annotations__={name: hint})
-            resolved |= get_type_hints(holder, getattr(function, "__globals__", {}))
+            resolved |= get_type_hints(
+                holder, getattr(function, "__globals__", {}), include_extras=True
+            )
     return resolved, annotations.keys() - resolved.keys()
