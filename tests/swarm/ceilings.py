@@ -96,10 +96,9 @@ class _Checker:
         assert isinstance(outcome, Modified)
         store_bytes = self._bytes.total()
         self._credit_returns()
-        posts = sum(posted.accepted for posted in outcome.posted)
-        free_bytes = _MAX_OWN_MAIL_BYTES * (
-            (_mail_count(self._machine) - self._mail).total() - posts
-        )
+        mail = _mail_count(self._machine) - self._mail
+        posts = Counter(posted.id for posted in outcome.posted if posted.accepted)
+        free_bytes = _MAX_OWN_MAIL_BYTES * (mail - posts).total()
         sizes, tasks = _bytes_by_prefix(self._machine), _tasks_by_prefix(self._machine)
         grown = [name for name in sizes if sizes[name] > self._bytes[name] + free_bytes]
         is_new = op.starts_work(modify)

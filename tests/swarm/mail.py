@@ -15,6 +15,7 @@ from raftq_cluster.core.field_types import OptionalFields, key_of
 from raftq_cluster.core.log_records import CANCEL, OUTCOME, SIGNAL, LogRecord
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified, TaskRow
+from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm.steps import require
@@ -52,6 +53,8 @@ class MailChecker:
         self._before: dict[Task, _Before] = {}  # by object, because ids are reused
         self._parents: dict[Task, Task] = {}  # of the children that have not ended
         self._sleeps: dict[Task, _Sleep] = {}
+        self._delivered: dict[tuple[str, ...], tuple[str, int]] = {}  # see ``_is_repeat``
+        self._has_started_over = False
         self.cancelled_by_mail: list[str] = []  # the ids of workflows, in the last operation
         self._is_settling = False  # whether the operation is TaskQ's ack, touch or nack
 
@@ -64,6 +67,7 @@ class MailChecker:
     def start_over(self) -> None:
         """Take the links and suspensions from the machine, which has other tasks now."""
         self._remember(self._served())
+        self._delivered, self._has_started_over = {}, True
         parent_of = self._machine.parent_of
         self._parents = {
             task: parent
@@ -121,17 +125,34 @@ class MailChecker:
         self, modify: op.Modify, posted: Any, mail: list[tuple[Task, LogRecord]]
     ) -> None:
         posts = zip(starmap(op.Post, op.more_of(modify).posts), posted, strict=True)
-        accepted = [
-            (one.id, post.name, post.signal_id, post.value, post.by)
-            for post, one in posts
-            if one.accepted
-        ]
+        accepted = []
+        for post, one in posts:
+            if one.accepted and not self._is_repeat(post, one.id, mail):
+                accepted.append((one.id, post.name, post.signal_id, post.value, post.by))
         stored = [
             (task.id, one.name, one.id, one.value, one.text)
             for task, one in mail
             if one.type == SIGNAL
         ]
         require(sorted(accepted) == sorted(stored), "a signal is lost or made up", accepted, stored)
+
+    def _is_repeat(self, post: op.Post, id_: str, mail: list[tuple[Task, LogRecord]]) -> bool:
+        """Return whether an accepted post has rightly stored nothing. Require that no repeat reaches another workflow."""
+        if post.id or not post.signal_id:
+            return False
+        signal, now_ms = (post.queue, post.key, post.name, post.signal_id), self._machine.now_ms
+        first, until_ms = self._delivered.get(signal, ("", 0))
+        if not any(task.id == id_ and record.type == SIGNAL for task, record in mail):
+            return first == id_ or (self._has_started_over and not first)
+        original = self._machine.tasks.get(first)
+        is_forked = original and OptionalFields(*original.traits.optional).reason_code == "forked"
+        require(
+            bool(first == id_ or until_ms <= now_ms or is_forked),
+            "a signal reaches two workflows",
+            post,
+        )
+        self._delivered[signal] = id_, now_ms + WINDOW_MS
+        return False
 
     # --- children --------------------------------------------------------------------------------
 

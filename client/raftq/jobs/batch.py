@@ -5,14 +5,13 @@ batch is not. If a request fails when some jobs may be enqueued already, repeati
 the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and resumes with the remaining jobs.
 
 The cluster decides in each request what happens to a job whose ``key=`` is in use. Only if another job of the request
-depends on that job, it refuses the request (:func:`raftq.jobs.enqueue.inserts_of`), which is then split behind the job.
+depends on that job, it refuses the request (:func:`raftq.jobs.enqueue.inserts_of`), which is then sent without the job.
 """
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar, Token
-from itertools import pairwise
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
@@ -20,7 +19,7 @@ from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.definition import JobApp, inline_runner
-from raftq.jobs.enqueue import PreparedJob
+from raftq.jobs.enqueue import PendingJobs, PreparedJob
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
 
@@ -36,13 +35,13 @@ class Batch:
 
     def __init__(self, app: JobApp) -> None:
         self._app = app
-        self._prepared: list[PreparedJob] | None = None  # None outside the ``with`` block
-        self._lock = threading.Lock()  # for _prepared, because several threads can add jobs
+        self._pending: PendingJobs | None = None  # None outside the ``with`` block
+        self._lock = threading.Lock()  # for _pending, because several threads can add jobs
         self._outer: Batch | None = None  # the batch whose block contains this one
         self._token: Token[Batch | None] | None = None
 
     def __enter__(self) -> None:
-        self._prepared = []
+        self._pending = PendingJobs()
         self._outer = current_batch.get()
         self._token = current_batch.set(self)
 
@@ -55,9 +54,9 @@ class Batch:
         if app is not self._app and app.client.destination != self._app.client.destination:
             return self._outer is not None and self._outer.add(job, insert)
         with self._lock:
-            if self._prepared is None:
+            if self._pending is None:
                 return False
-            self._prepared.append((job, insert))
+            self._pending.add(job, insert)
             job.is_in_batch = True
             return True
 
@@ -83,11 +82,13 @@ class Batch:
         assert self._token is not None
         current_batch.reset(self._token)
         with self._lock:
-            prepared, self._prepared = self._prepared, None
-        if not prepared or error is not None:
+            pending, self._pending = self._pending, None
+        if pending is None or error is not None:
             return []  # ``is_in_batch`` stays set, so that the handles can say why their jobs are missing
+        prepared = pending.prepared()
         for job, _ in prepared:
-            job.is_in_batch = False
+            for handle in (job, *job.repeats):
+                handle.is_in_batch = False
         return prepared
 
 
@@ -139,10 +140,10 @@ class PartialEnqueueError(RaftqError):
 class _Unsent:
     """The jobs of a batch that are not enqueued yet, in as few requests as they fit in. Each request is atomic."""
 
-    def __init__(self, prepared: Sequence[PreparedJob], client: Callable[[], Client]) -> None:
+    def __init__(self, prepared: list[PreparedJob], client: Callable[[], Client]) -> None:
         self.total = len(prepared)
         self._client = client
-        self._requests = _split_into_requests(prepared)
+        self._requests = [prepared[at : at + MAX_JOBS] for at in range(0, len(prepared), MAX_JOBS)]
         self._idempotency_key = ""  # for the next request; set after an unknown outcome
         self._was_partly_enqueued = (
             False  # whether an earlier ``send`` has raised PartialEnqueueError
@@ -198,8 +199,9 @@ class _Unsent:
             self._idempotency_key = error.idempotency_key
             raise
         except DependencyError as error:
-            # The request has only inserts, so the error names some of their ids.
-            replacements = _after_conflict(prepared, {part.id for part in error.failed})
+            others = await enqueue.without_existing(client, prepared, error)
+            self.total -= sum(not job.is_new for job, _ in prepared)
+            replacements = [others] if others else []
         except TooLarge:
             if len(prepared) == 1:
                 raise
@@ -213,33 +215,6 @@ class _Unsent:
                 enqueue.record_outcome(job, task)
         self._idempotency_key = ""
         self._requests = [*replacements, *self._requests[1:]]
-
-
-def _split_into_requests(prepared: Sequence[PreparedJob]) -> list[list[PreparedJob]]:
-    """Split jobs into requests, in their order. A request can have each key only once."""
-    requests: list[list[PreparedJob]] = [[]]
-    keys = set[tuple[str, str]]()
-    for job, insert in prepared:
-        if len(requests[-1]) == MAX_JOBS or (insert.queue, insert.key) in keys:
-            requests.append([])
-            keys.clear()
-        requests[-1].append((job, insert))
-        if insert.key:
-            keys.add((insert.queue, insert.key))
-    return requests
-
-
-def _after_conflict(prepared: list[PreparedJob], ids: Container[str]) -> list[list[PreparedJob]]:
-    """Return the requests that replace one in which the inserts with these ids have failed.
-
-    If their keys are in use, it is split behind each of them. A last insert fails only if its id is in use, because an
-    earlier attempt was applied and its idempotency key has expired. Then those jobs are enqueued already.
-    """
-    if prepared[-1][1].id in ids:
-        others = [(job, insert) for job, insert in prepared if insert.id not in ids]
-        return [others] if others else []
-    ends = [position for position, (_, insert) in enumerate(prepared, 1) if insert.id in ids]
-    return [prepared[start:end] for start, end in pairwise([0, *ends, len(prepared)])]
 
 
 def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> None:

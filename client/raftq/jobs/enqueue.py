@@ -9,12 +9,54 @@ from dataclasses import replace
 from typing import Any, TypeAlias
 
 from raftq.client.async_client import AsyncClient
+from raftq.errors import DependencyError
 from raftq.jobs import job_state
 from raftq.jobs.handles import Job
 from raftq.jobs.job_state import JOB
 from raftq.model.tasks import Insert, Task
+from raftq.wire.documents import KeyRule
 
 PreparedJob: TypeAlias = tuple[Job[Any], Insert]
+
+
+class PendingJobs:
+    """Jobs that are enqueued together: each key only once, and each job behind its dependencies."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[str, PreparedJob] = {}
+        self._by_key: dict[tuple[str, str], Job[Any]] = {}
+
+    def prepared(self) -> list[PreparedJob]:
+        """Return the jobs in the order of their inserts."""
+        return list(self._by_id.values())
+
+    def add(self, job: Job[Any], insert: Insert) -> None:
+        """Add a job. Those with one key share an id: the first call counts, or else the last with ``rerun``.
+
+        Raises:
+            ValueError: a rerun waits for the job that it replaces, directly or indirectly.
+        """
+        first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job
+        if first is job:
+            self._by_id[job.known_id] = job, insert
+            return
+        if job.is_rerun:
+            if self._by_id.keys() & job.dependencies.keys():
+                self._move_behind_dependencies(first, job)
+            first.dependencies = job.dependencies
+            self._by_id[first.known_id] = first, replace(insert, id=first.known_id)
+        job.known_id, job.is_new = first.known_id, job.is_rerun
+        first.repeats.append(job)
+
+    def _move_behind_dependencies(self, replaced: Job[Any], rerun: Job[Any]) -> None:
+        moved = {replaced.known_id: None}  # an ordered set, with all its dependents
+        for id_, (job, _) in self._by_id.items():
+            if moved.keys() & job.dependencies.keys():
+                moved[id_] = None
+        if moved.keys() & rerun.dependencies.keys():
+            raise ValueError(f"the rerun of {rerun.key!r} cannot wait for the job that it replaces")
+        for id_ in moved:
+            self._by_id[id_] = self._by_id.pop(id_)
 
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
@@ -27,13 +69,15 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 def record_outcome(job: Job[Any], inserted: Task) -> None:
     """Update a handle from the response to its insert."""
     job.known_id, job.is_new = inserted.id, not inserted.duplicate
+    for repeat in job.repeats:
+        repeat.known_id = inserted.id
 
 
 async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
     """Find the ids of the jobs' dependencies that were given by key."""
     for job in jobs:
         for dependency in job.dependencies.values():
-            await dependency.look_up(client)
+            await dependency.look_up(client, is_latest=True)
 
 
 def resolved(job: Job[Any], insert: Insert) -> Insert:
@@ -50,20 +94,35 @@ def resolved(job: Job[Any], insert: Insert) -> Insert:
     return replace(insert, value=value, after=_with_ids(insert.after, ids))
 
 
-def inserts_of(prepared: Sequence[PreparedJob], replacing: Sequence[Job[Any]] = ()) -> list[Insert]:
-    """Return the inserts for one request.
+def never_duplicate(insert: Insert) -> Insert:
+    """Return an insert that the cluster refuses if it would be a duplicate, for a request that relies on its id."""
+    rules: dict[str, KeyRule] = {"keep": "fail", "replace_failed": "replace_failed_or_fail"}
+    return replace(insert, if_key_exists=rules.get(insert.if_key_exists, insert.if_key_exists))
 
-    If a job is a dependency of another one in it, its id must not change. So a conflict of its key refuses the request,
-    unless it is one of ``replacing``, which are known not to be duplicates.
-    """
-    awaited = {one for job, _ in prepared for one in job.dependencies.values()} - {*replacing}
+
+def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
+    """Return the inserts for one request. It is refused if a job that another one depends on is a duplicate."""
+    awaited = {id_ for job, _ in prepared for id_ in job.dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
-    if not awaited:
-        return inserts
-    return [
-        replace(insert, if_key_exists="fail") if insert.key and job in awaited else insert
-        for (job, _), insert in zip(prepared, inserts, strict=True)
-    ]
+    return [never_duplicate(it) if it.key and it.id in awaited else it for it in inserts]
+
+
+async def without_existing(
+    client: AsyncClient, prepared: Sequence[PreparedJob], refusal: DependencyError
+) -> list[PreparedJob]:
+    """Return the jobs of a refused request that remain to be enqueued. Duplicates get the ids of the existing jobs."""
+    ids = {part.id for part in refusal.failed}
+    refused = [(job, insert) for job, insert in prepared if insert.id in ids]
+    probes = [replace(insert, after=(), after_needs="end") for _, insert in refused]
+    try:
+        tasks = (await client.modify(inserts=probes, dry_run=True)).inserted if probes else []
+    except DependencyError as error:  # an earlier attempt, whose idempotency key has expired
+        ids = {part.id for part in error.failed}
+    else:
+        for (job, _), task in zip(refused, tasks, strict=True):
+            record_outcome(job, task)
+        ids -= {task.id for task in tasks}  # their keys have become free
+    return [(job, insert) for job, insert in prepared if insert.id not in ids]
 
 
 def _with_ids(old: Sequence[str], ids: Mapping[str, str]) -> list[str]:

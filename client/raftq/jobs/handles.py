@@ -154,11 +154,12 @@ class Job(MigrationHints, Generic[R_co]):
         self.function = function
         self.key = key
         """The key with which the job was enqueued or looked up, or ""."""
-        # A handle by key stands for the latest use of the key, and ``known_id`` is the one that it found last.
+        # A handle by key stands for the current use of the key, and ``known_id`` is the one that it found last.
         self.is_by_key = is_by_key
         self.known_id = id_
         self._has_id = not is_by_key
         self.dependencies: dict[str, Job[Any]] = {}  # by their ids when this job was prepared
+        self.repeats: list[Job[Any]] = []  # the later handles with its key in the same request
         self.is_new = True
         """False if a job with this key already existed. Always true with ``connection=``, which cannot tell."""
         # True within ``with app.batch()``, and after that block if it has raised.
@@ -183,13 +184,14 @@ class Job(MigrationHints, Generic[R_co]):
             raise MisuseError(f"the id of {self} is not known yet: call status() first")
         return self.known_id
 
-    async def look_up(self, client: AsyncClient) -> Task | None:
-        """For a handle by key, find the latest use of the key, and return its task. Otherwise return None."""
+    async def look_up(self, client: AsyncClient, *, is_latest: bool = False) -> Task | None:
+        """For a handle by key, find the current or the latest use of the key, and return its task. Otherwise return None."""
         tasks = await client.tasks(self.function.queue, key=self.key) if self.is_by_key else []
         if not tasks:
             return None
-        self.known_id, self._has_id = tasks[0].id, True
-        return tasks[0]
+        task = tasks[-1 if is_latest else 0]
+        self.known_id, self._has_id = task.id, True
+        return task
 
     async def _result(self, client: AsyncClient, timeout: Duration = 60) -> R_co:  # noqa: ASYNC109 - part of the public API
         """Wait until the job has finished, and return what the function returned.
@@ -436,7 +438,7 @@ class Job(MigrationHints, Generic[R_co]):
         """Read the job's task. Raise ``JobNotFound`` if there is none, or if the id is that of an unrelated task."""
         try:
             if self.is_by_key:
-                task = await self._fetch_latest(client, **wait_options)
+                task = await self._fetch_current(client, **wait_options)
             else:
                 task = await client.task(self.known_id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
@@ -445,8 +447,8 @@ class Job(MigrationHints, Generic[R_co]):
             raise self._missing_error()
         return task
 
-    async def _fetch_latest(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the latest use of the key. A wait is for the use that was found last, and ends if that is deleted."""
+    async def _fetch_current(self, client: AsyncClient, **wait_options: Any) -> Task:
+        """Read the current use of the key. A wait is for the use that was found last, and ends if that is deleted."""
         if wait_options.get("newer_than", -1) >= 0:
             with suppress(NotFound):
                 await client.task(self.known_id, **wait_options)

@@ -9,7 +9,7 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
-from raftq.client.async_client import MAX_PARTS, AsyncClient
+from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import change_document, delete_document, insert_document
 from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError, MisuseError
@@ -99,8 +99,7 @@ class RunState:
         self._function = function
         self._base_value: dict[str, Any] | None = None  # caches ``job_state.base_value``
         # For the final commit: what ``then`` and ``modify_on_success`` have collected, and its size.
-        self._follow_ups: list[tuple[Job[Any], Insert]] = []
-        self._replacing: list[Job[Any]] = []  # follow-ups that take a key from an earlier job
+        self._follow_ups = enqueue.PendingJobs()
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
         self._ending = Modification()  # the argument of ``final_commit``
@@ -131,17 +130,7 @@ class RunState:
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
             )
         self._add_to_size(Modification(inserts=[insert]))
-        if job.dependencies:  # of several handles for one key, only the first learns the final id
-            first = {earlier.known_id: earlier for earlier, _ in self._follow_ups}
-            job.dependencies = {id_: first.get(id_, one) for id_, one in job.dependencies.items()}
-        for position, (earlier, other) in enumerate(self._follow_ups if insert.key else ()):
-            if (other.queue, other.key) == (insert.queue, insert.key):  # once in a commit
-                job.known_id, job.is_new = earlier.known_id, job.is_rerun
-                if job.is_rerun:
-                    earlier.dependencies = job.dependencies
-                    self._follow_ups[position] = (earlier, replace(insert, id=other.id))
-                return
-        self._follow_ups.append((job, insert))
+        self._follow_ups.add(job, insert)
 
     def add_modification(self, modification: Modification) -> None:
         """Add other changes to the final commit. Raise ``Reject`` if it would be too large."""
@@ -162,16 +151,17 @@ class RunState:
         ``ending`` moves the task to the done queue, or deletes it with a result. If there are follow-ups, this
         also tells the worker what to do if their keys are taken.
         """
-        if not self._follow_ups and not self._modifications:
+        follow_ups = self._follow_ups.prepared()
+        if not follow_ups and not self._modifications:
             return ending
         self._ending = ending or Modification()
-        if any(insert.key for _, insert in self._follow_ups):
+        if any(insert.key for _, insert in follow_ups):
             # The worker then calls ``on_id_conflict(task, error)``, and commits its result.
             self.context.on_id_conflict = HandlerFunction(self._resolve, is_async=True, arguments=2)
-        return self._commit()
+        return self._commit(follow_ups)
 
-    def _commit(self) -> Modification:
-        own = replace(self._ending, inserts=enqueue.inserts_of(self._follow_ups, self._replacing))
+    def _commit(self, follow_ups: list[enqueue.PreparedJob]) -> Modification:
+        own = replace(self._ending, inserts=enqueue.inserts_of(follow_ups))
         if any(
             it.id == self.id
             for each in self._modifications
@@ -191,14 +181,5 @@ class RunState:
 
         The key of a follow-up is in use, and others need its id; see :func:`raftq.jobs.enqueue.inserts_of`.
         """
-        refused = {part.id for part in error.failed}
-        for job, insert in [pair for pair in self._follow_ups if pair[1].id in refused]:
-            probe = replace(insert, after=(), after_needs="end")
-            ask = partial(AsyncClient.modify, inserts=[probe], dry_run=True)
-            (task,) = (await arun_on(job.function.app.client, ask)).inserted
-            if task.duplicate:
-                enqueue.record_outcome(job, task)
-                self._follow_ups.remove((job, insert))
-            else:
-                self._replacing.append(job)
-        return self._commit()
+        ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
+        return self._commit(await arun_on(self._function.app.client, ask))

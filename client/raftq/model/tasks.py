@@ -253,7 +253,8 @@ class Insert:
 
     A ``key`` of up to 256 bytes is unique in the queue. If it is in use, ``if_key_exists`` decides: ``keep`` the old
     task and return it as ``duplicate``, ``replace`` it atomically, ``replace_failed`` only if it is dead-lettered or
-    cancelled and is no workflow, or ``fail`` with ``DependencyError``. With ``after_needs="success"``, the task is cancelled unless all
+    cancelled and is no workflow, or ``fail`` with ``DependencyError``. ``replace_failed_or_fail`` combines the last two.
+    With ``after_needs="success"``, the task is cancelled unless all
     tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
 
     ``kind`` says whether the task is a job or a workflow; ``enqueue`` sets it.

@@ -32,7 +32,7 @@ ExactNames = Annotated[list[str], Meta(max_length=1_000)]
 Order = Literal["random", "fifo", "priority", "strict"]
 MAX_TASK_KEY_BYTES = 256
 TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*\Z")]
-KeyRule = Literal["replace_failed", "keep", "replace", "fail"]
+KeyRule = Literal["replace_failed", "keep", "replace", "fail", "replace_failed_or_fail"]
 AfterNeeds = Literal["end", "success", "result"]
 TaskKind = Literal["task", "job", "workflow"]
 KINDS: Final[tuple[TaskKind, ...]] = get_args(TaskKind)
@@ -163,8 +163,8 @@ class Insert(Document):
     A ``key`` is unique in ``queue``, including the tasks that have moved on from there. Each use of a key is a task with
     its own id. If the key is in use, ``if_key_exists`` decides: ``keep`` inserts nothing, and the response has the id of
     the existing task and ``duplicate``. ``replace`` replaces that task atomically, and ``replace_failed`` only if it is
-    dead-lettered or cancelled, and no workflow. ``fail`` refuses the request.
-    A replaced task is deleted unless it is held or has ended,
+    dead-lettered or cancelled, and no workflow. ``fail`` refuses the request. So does ``replace_failed_or_fail`` where
+    ``replace_failed`` would keep the task. A replaced task is deleted unless it is held or has ended,
     and its dependents wait for the new task. If it is held, the new task waits for it, and it is not retried.
 
     Claims serve the groups of a queue (``group``) round-robin. A task keeps its group.
@@ -531,6 +531,7 @@ class TasksRequest(Document):
     To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
     response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the task with this id,
     in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
+    Replaced uses that are still running come first, in their order.
 
     ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer.
     """

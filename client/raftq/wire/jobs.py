@@ -136,7 +136,8 @@ class CancelRequest(ActionRequest):
     Select them by ``ids``, by ``queue`` and ``key``, or with the filter of a list of jobs, page by page. With ``ids``,
     ``queue`` must be their function, if it is given. A filter selects no dead-lettered job unless its ``state`` says so,
     and leaves a child to its workflow if it selects both. Jobs that were created after ``before`` are left alone; with a
-    filter, the default is the time of the first page.
+    filter, the default is the time of the first page. A key selects all its unfinished runs, and the result is that of the
+    oldest.
 
     A job is kept as cancelled, and its worker stops it. With ``release``, it leaves its queue without waiting for that.
     A workflow that has started first runs its compensations. A plain task is deleted if it is held, or if its queue is not

@@ -12,6 +12,7 @@ import msgspec
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
 from raftq.jobs import job_state
+from raftq.jobs.enqueue import never_duplicate
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
@@ -30,10 +31,9 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
     }
     header |= job_state.header_of_value(call.insert.value)
     return replace(
-        call.insert,
+        never_duplicate(call.insert),
         id=f"{run}.{number}.{token_hex(8)}",
         value=job_state.with_header(call.insert.value, header),
-        if_key_exists="fail",
         parent="" if command.kind == "enqueue" else parent.id,
     )
 

@@ -78,8 +78,9 @@ FAIL: Final = "fail"
 KEEP_OLD: Final = "keep"
 REPLACE_FAILED: Final = "replace_failed"
 REPLACE: Final = "replace"
-REPLACING_RULES: Final = (REPLACE_FAILED, REPLACE)
-KeyRule: TypeAlias = Annotated[str, (FAIL, KEEP_OLD, REPLACE_FAILED, REPLACE)]
+REPLACE_FAILED_OR_FAIL: Final = "replace_failed_or_fail"
+REPLACING_RULES: Final = (REPLACE_FAILED, REPLACE, REPLACE_FAILED_OR_FAIL)
+KeyRule: TypeAlias = Annotated[str, (FAIL, KEEP_OLD, *REPLACING_RULES)]
 
 
 class InsertOptions(NamedTuple):

@@ -280,7 +280,7 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
     entries = await _whole_journal(store, old.id)
     step = fork_step(old, entries, request.step)
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
-    for newer in (await store.ask("tasks", latest)).tasks if old.key else ():
+    for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
     journal = fork_journal(old, entries, step, id_)

@@ -122,6 +122,25 @@ async def test_signal_workflow_waits_with_only_the_permission_to_signal(site):
         assert {(it.sender, it.by) for it in done.signals} == {("web", "ada")}
 
 
+@pytest.mark.parametrize("site", [raft, postgres, other_shard])
+async def test_workflow_verbs_agree_on_key_with_several_runs(site):
+    async with site() as node, client_of(token(node, "w", "all:/mail/*")) as client:
+        rerun = partial(
+            client.modify,
+            inserts=[raftq.Insert(ORDER, {}, key="7", kind="workflow", if_key_exists="replace")],
+        )
+        send = partial(client.signal_workflow, "paid", workflow=ORDER, key="7", signal_id="evt")
+        (first,) = (await rerun()).inserted
+        await send()
+        await rerun()
+        assert (await client.workflows(ORDER, key="7"))[0].id == first.id
+        await ask(node, "cancel", queue=ORDER, key="7")
+        assert await client.tasks(ORDER) == []
+        (third,) = (await rerun()).inserted
+        assert (await send()).id == first.id
+        assert (await client.logs(third.id)).inbox.end == 0
+
+
 async def test_signal_workflow_does_not_know_the_state_after_a_deletion(service):
     id_ = (await ask(service, "start_workflow", workflow=ORDER)).id
     sending = asyncio.create_task(ask(service, "signal_workflow", id=id_, name="a", wait_ms=60_000))

@@ -29,7 +29,7 @@ app = App("/batches")
 runs: list[str] = []
 
 
-@app.job
+@app.job(order="priority")
 def note(text: str) -> None:
     runs.append(text)
 
@@ -238,3 +238,59 @@ def test_batch_over_queue_capacity_raises_too_large(jobs: InMemoryApp) -> None:
     jobs.queue.fail_next("modify", full)
     with pytest.raises(TooLarge, match=r"can have 5 tasks .* 6 jobs"):
         enqueue(6)
+
+
+@pytest.mark.parametrize(("rerun", "expected"), [(False, "036"), (True, "258")])
+def test_batch_sends_repeated_keys_in_one_request(
+    jobs: InMemoryApp, rerun: bool, expected: str
+) -> None:
+    def enqueue_all() -> list[Job[None]]:
+        with app.batch():
+            return [note.options(key=f"k{n // 3}", rerun=rerun).enqueue(str(n)) for n in range(9)]
+
+    app.client.configure(note.queue, max_tasks=2)
+    with pytest.raises(TooLarge):
+        enqueue_all()
+    assert app.client.tasks(note.queue) == []
+    app.client.configure(note.queue, max_tasks=3)
+    assert {job.id for job in enqueue_all()} == {job.id for job in app.jobs()}
+    jobs.advance()
+    assert sorted(runs) == list(expected)
+
+
+def test_batch_gives_all_repeats_id_of_existing_job(jobs: InMemoryApp) -> None:
+    existing = note.options(key="a").enqueue("old")
+    with app.batch():
+        repeats = [note.options(key="a").enqueue("new") for _ in range(2)]
+    assert {(job.id, job.is_new) for job in repeats} == {(existing.id, False)}
+
+
+def test_batch_stays_atomic_if_dependency_is_duplicate(jobs: InMemoryApp) -> None:
+    existing = note.options(key="a").enqueue("old")
+    app.client.configure(note.queue, max_tasks=2)
+
+    def enqueue_all() -> None:
+        with app.batch():
+            note.enqueue("first")
+            duplicate = note.options(key="a").enqueue("new")
+            for text in ("second", "third"):
+                note.options(after=[duplicate]).enqueue(text)
+
+    with pytest.raises(TooLarge):
+        enqueue_all()
+    assert [job.id for job in app.jobs()] == [existing.id]
+
+
+def test_batch_orders_rerun_between_its_dependencies_and_dependents(jobs: InMemoryApp) -> None:
+    with app.batch():
+        note.options(after=[note.options(key="a").enqueue("replaced")]).enqueue("3")
+        note.options(key="a", rerun=True, after=[note.enqueue("1")]).enqueue("2")
+    jobs.advance()
+    assert runs == ["1", "2", "3"]
+
+
+def test_batch_refuses_rerun_that_waits_for_job_that_it_replaces(jobs: InMemoryApp) -> None:
+    with app.batch():
+        dependent = note.options(after=[note.options(key="a").enqueue("1")]).enqueue("2")
+        with pytest.raises(ValueError, match="cannot wait for the job that it replaces"):
+            note.options(key="a", rerun=True, after=[dependent]).enqueue("3")

@@ -136,7 +136,7 @@ class Episode:
         with suppress(OutcomeUnknown):
             job = await self._send(new, action)
             assert job.is_new == (expected is new)
-        (latest,) = await self.client.tasks(QUEUE, key=key) or [None]
+        *_, latest = await self.client.tasks(QUEUE, key=key) or [None]
         assert latest is not None
         assert dies or job.id == latest.id
         self.handles.setdefault(expected, self.step.job(id=latest.id))
@@ -289,7 +289,7 @@ async def test_model_catches_mutant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-        for old in await client.tasks(QUEUE, key=insert.key):
+        for old in (await client.tasks(QUEUE, key=insert.key))[-1:]:
             insert = await mutant(client, old, insert)
         await enqueue.send(client, job, insert)
 

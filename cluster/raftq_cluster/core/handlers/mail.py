@@ -6,20 +6,25 @@ of it goes through ``State.post``, which makes a *suspended* task ready. That is
 A holder reads the inbox outside the log, so mail can arrive before its next change is applied. The change therefore says
 how far the holder has read (``seen``). After later mail, a suspension makes the task ready instead, and any other change
 or delete is refused. So a suspended task has no unread mail, and a workflow does not end with a signal unanswered.
+
+A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
+signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
 """
 
 from collections.abc import Sequence
+from hashlib import blake2b
 from itertools import starmap
 from typing import Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import WORKFLOW, is_suspended, with_fields
+from raftq_cluster.core.field_types import WORKFLOW, is_suspended, reason_code_of, with_fields
 from raftq_cluster.core.log_records import SIGNAL, LogRecord
 from raftq_cluster.core.outcomes import (
     CHANGE,
     DELETE,
     UNREAD_MAIL,
     FailedPart,
+    Modified,
     Posted,
     Refused,
     TaskRow,
@@ -27,6 +32,7 @@ from raftq_cluster.core.outcomes import (
 from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, allows_signal
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
@@ -77,8 +83,8 @@ def recipients(
 
 def recipient(state: State, post: op.Post) -> Task | None:
     """Return the workflow that a post names, if there is one."""
-    keys = state.task_keys
-    task = state.tasks.get(post.id) if post.id else keys.running_use(post.queue, post.key)
+    uses = state.task_keys.uses(post.queue, post.key)
+    task = state.tasks.get(post.id) if post.id else next(iter(uses), None)
     if task is None or task.traits.kind != WORKFLOW:
         return None
     return task if post.queue in ("", _function_of(task)) else None
@@ -100,16 +106,46 @@ def receipt(task: Task) -> Posted:
 def deliver(state: State, operation: op.Modify, tasks: Sequence[Task]) -> tuple[Posted, ...]:
     """Apply the posts of a modification. Call this last, because its other parts may end or suspend the ``tasks``."""
     sender = sender_of(operation)
-    receipts = tuple([receipt(task) for task in tasks])
-    for post, task, posted in zip(
-        starmap(op.Post, op.more_of(operation).posts), tasks, receipts, strict=True
-    ):
-        if posted.accepted:
+    receipts = []
+    for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
+        key = _receipt_key(post)
+        earlier = _stored_receipt(state, key)
+        posted = earlier if earlier and earlier.id != task.id else receipt(task)
+        receipts.append(posted)
+        if posted.accepted and posted.id == task.id:
             record = LogRecord(
                 SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender, text=post.by
             )
             state.post(task, record)
-    return receipts
+            if key:
+                owner = bytes(FINGERPRINT_BYTES) + op.header_of(operation).token.encode()
+                state.keys.forget(key)
+                state.keys.add(key, owner, state.now_ms, Modified((), (), posted=(posted,)))
+    return tuple(receipts)
+
+
+def receipts_refusal(state: State, operation: op.Modify) -> Refused | None:
+    """Refuse posts whose receipts would not fit among the idempotency keys."""
+    keys = [_receipt_key(op.Post(*post)) for post in op.more_of(operation).posts]
+    return state.keys.refusal(operation, op.header_of(operation)) if any(keys) else None
+
+
+def _receipt_key(post: op.Post) -> str:
+    """Return where a post's receipt is stored, or "" if it needs none. No client's key begins with a space."""
+    if post.id or not post.signal_id:
+        return ""
+    names = ascii((post.queue, post.key, post.name, post.signal_id))
+    return f" {blake2b(names.encode(), digest_size=16).hexdigest()}"
+
+
+def _stored_receipt(state: State, key: str) -> Posted | None:
+    """Return the receipt of an earlier copy of a signal. A fork needs the signals of its original again."""
+    record = state.keys.get(key)
+    outcome = record.outcome() if record and record.expires_at > state.now_ms else None
+    if not (isinstance(outcome, Modified) and outcome.posted):
+        return None
+    task = state.tasks.get(outcome.posted[0].id)
+    return None if task and reason_code_of(task.traits.optional) == "forked" else outcome.posted[0]
 
 
 # --- suspension ----------------------------------------------------------------------------------

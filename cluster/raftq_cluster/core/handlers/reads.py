@@ -211,7 +211,7 @@ def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None
     with None items as markers that only snapshots need.
     """
     if query.key:
-        return iter([state.task_keys.latest(query.queue, query.key)])
+        return iter(state.task_keys.uses(query.queue, query.key))
     if query.ids:
         return map(state.tasks.get, query.ids)
     queue = state.queues.get(query.queue)

@@ -10,6 +10,7 @@ A key is not an identity: each use of a key is a task with an id of its own. The
 
 An insert without a rule has the rule ``fail``. If the old task is a workflow, ``replace_failed`` acts like ``keep``. If
 the modification itself deletes or finishes the old task, the key is free under every rule.
+``replace_failed_or_fail`` refuses what ``replace_failed`` makes a duplicate, for callers that rely on the new task's id.
 
 What becomes of a replaced task depends on its state:
 
@@ -88,11 +89,13 @@ def _plan_insert(
             result.duplicates[position] = state.tasks[running[0]]
     elif old.id in ended:
         result.freed[position] = old
-    elif rule == op.REPLACE or (rule == op.REPLACE_FAILED and _has_failed(old)):
+    elif rule == op.REPLACE or (rule in op.REPLACING_RULES and _has_failed(old)):
         result.replaced[position] = old
         if _goes_on(state, old, has_predecessor=bool(running)):
             result.followed[position] = old
-    elif rule != op.FAIL:
+    elif rule in (op.FAIL, op.REPLACE_FAILED_OR_FAIL):
+        return
+    else:
         result.duplicates[position] = old
     if rule != op.FAIL or position in result.freed:
         result.decided.add(position)

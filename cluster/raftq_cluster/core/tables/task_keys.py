@@ -28,11 +28,15 @@ class TaskKeys:
         """Return the sorted ids of the replaced uses of a key that have not ended."""
         return tuple(sorted(self.running_by_key.get((queue, key), ())))
 
-    def running_use(self, queue: str, key: str) -> Task | None:
-        """Return the use of a key that gets its mail: the oldest replaced one that still runs, or else the latest."""
+    def uses(self, queue: str, key: str) -> list[Task]:
+        """Return the replaced uses of a key that still run, oldest first, and then the latest.
+
+        The first is the *current* use, which a request by key addresses.
+        """
         replaced = self.running_by_key.get((queue, key), {}).values()
-        running = [task for task in replaced if not task.is_cancelled()]
-        return min(running, key=attrgetter("seq"), default=self.latest(queue, key))
+        running = sorted([it for it in replaced if not it.is_cancelled()], key=attrgetter("seq"))
+        latest = self.latest(queue, key)
+        return running if latest is None else [*running, latest]
 
     def is_in_use(self, queue: str, key: str) -> bool:
         """Return whether a key has a latest use, or a replaced one that has not ended."""

@@ -1,0 +1,136 @@
+"""A key means the same in every verb, also while it has several runs."""
+
+import pytest
+
+import raftq
+
+
+@pytest.fixture
+def invoice(app):
+    @app.workflow(keep="1m")
+    async def invoice(flow):
+        flow.progress = "open"
+        return await flow.receive("paid", int)
+
+    return invoice.options(key="k", rerun=True)
+
+
+@pytest.mark.parametrize(
+    ("pause", "state"), [(0, "suspended"), ("4m", "suspended"), ("5m", "finished")]
+)
+def test_send_ignores_repeated_id_for_next_workflow_of_key(jobs, invoice, pause, state):
+    invoice.enqueue()
+    invoice.job("k").send("paid", 5, id="evt")
+    jobs.advance(pause)
+    second = invoice.enqueue()
+    assert invoice.job("k").send("paid", 5, id="evt")
+    jobs.advance()
+    assert second.status().state == state
+
+
+def test_send_with_wait_reports_what_became_of_first_copy(jobs, invoice):
+    first, by_key = invoice.enqueue(), invoice.job("k")
+    by_key.send("paid", 5, id="evt", wait=1)
+    second = invoice.enqueue()
+    assert by_key.send("paid", 5, id="evt", wait=1)
+    assert by_key.id == first.id
+    by_key.send("paid", 6, id="other", wait=1)
+    assert second.result() == 6
+
+
+def test_send_delivers_id_that_was_not_accepted_before(jobs, invoice):
+    assert not invoice.job("k").send("paid", 5, id="evt")
+    invoice.enqueue().cancel()
+    assert not invoice.job("k").send("paid", 5, id="evt")
+    second = invoice.enqueue()
+    invoice.job("k").send("paid", 5, id="evt", wait=1)
+    assert second.result() == 5
+
+
+def test_send_delivers_repeated_id_to_fork(app, jobs, log):
+    @app.workflow
+    async def order(flow):
+        await flow.step(log.append, "began")
+        await flow.step(log.append, await flow.receive("paid"))
+        raise OSError
+
+    first = order.options(key="k").enqueue()
+    order.job("k").send("paid", 5, id="evt", wait=1)
+    first.fork(1)
+    order.job("k").send("paid", 5, id="evt", wait=1)
+    assert log == ["began", 5, "began", 5]
+
+
+def test_cancel_by_key_ends_all_unfinished_runs(jobs, invoice):
+    first = invoice.enqueue()
+    jobs.advance()
+    rerun = invoice.enqueue()
+    assert invoice.job("k").cancel()
+    assert invoice.job("k").status().state != "cancelled"
+    jobs.advance()
+    assert {it.status().state for it in (first, rerun, invoice.job("k"))} == {"cancelled"}
+    assert not invoice.job("k").cancel()
+
+
+def test_cancel_by_key_stops_running_job_and_its_rerun(app, jobs):
+    sync = app.job(name="sync")(lambda: None).options(key="k", rerun=True)
+    first = sync.enqueue()
+    app.client.claim(sync.queue)
+    rerun = sync.enqueue()
+    assert sync.job("k").cancel()
+    assert (first.status().state, rerun.status().state) == ("cancelled", "cancelled")
+
+
+@pytest.mark.parametrize("rerun_is", ["blocked", "cancelled", "gone"])
+def test_key_names_running_workflow_whatever_became_of_rerun(jobs, invoice, rerun_is):
+    first = invoice.enqueue()
+    jobs.advance()
+    rerun = invoice.enqueue()
+    if rerun_is != "blocked":
+        rerun.cancel()
+    jobs.advance("2m" if rerun_is == "gone" else 0)
+    assert invoice.job("k").status().progress == "open"
+    assert invoice.job("k").read().id == first.id
+    assert invoice.job("k").cancel()
+    jobs.advance()
+    assert first.status().state == "cancelled"
+
+
+def test_after_key_waits_for_all_its_runs(app, jobs, invoice):
+    invoice.enqueue()
+    jobs.advance()
+    invoice.enqueue()
+    report = (
+        app.job(name="report", keep="1h")(lambda: None).options(after=[invoice.job("k")]).enqueue()
+    )
+    for state in ("blocked", "finished"):
+        invoice.job("k").send("paid", 5, wait=1)
+        assert report.status().state == state
+
+
+@pytest.mark.parametrize("verb", ["enqueue", "child"])
+@pytest.mark.parametrize(
+    ("state", "is_replaced"),
+    [("failed", True), ("cancelled", True), ("finished", False), ("scheduled", False)],
+)
+def test_flow_treats_key_in_use_like_enqueue(app, jobs, verb, state, is_replaced):
+    sent = []
+
+    @app.job(keep="1h")
+    def mail(text: str):
+        sent.append(text)
+        if text == "failed":
+            raise raftq.Reject(text)
+
+    @app.workflow
+    async def notify(flow):
+        await getattr(flow, verb)(mail.options(key="u"), "new")
+
+    old = mail.options(key="u", delay="1h" if state == "scheduled" else 0).enqueue(state)
+    if state == "cancelled":
+        old.cancel()
+    jobs.advance()
+    assert old.status().state == state
+    notify.enqueue()
+    jobs.advance()
+    assert ("new" in sent) == is_replaced
