@@ -186,6 +186,7 @@ class App(MigrationHints):
                 hour.
             retry_on: the exceptions on which the job is retried. After any other, it moves to the
                 dead-letter queue at once.
+            retry_if: is called with such an exception, and returns False if the job must not be retried.
             expires: cancel the job if no worker has started it within this time after it was due.
             timeout: how long one run may take; 0: no limit.
             keep: how long a finished job is kept with its result and its key; up to 5 seconds
@@ -204,12 +205,13 @@ class App(MigrationHints):
             schedule: run the job periodically, without arguments: a cron expression with five fields, or an
                 interval such as ``"15m"``. :class:`~raftq.Schedule` has more options.
             timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``. Default: UTC.
-            external: workers do not run this job. A person or another program finishes it.
+            external: workers do not run this job. A person or another program finishes it, so it has no options
+                for retries, and no ``timeout``.
 
         Raises:
             ValueError: the app has another function with this name, the name is too long, or the schedule is invalid.
-            TypeError: the function has a schedule, and needs arguments. Or JSON cannot tell the types
-                of a type hint apart, such as ``str | UUID``.
+            TypeError: an option would have no effect. Or the function has a schedule, and needs arguments. Or JSON
+                cannot tell the types of a type hint apart, such as ``str | UUID``.
         """
         if not (function is None or callable(function)):
             raise TypeError(f"@app.job takes only keyword options: @app.job(name={function!r})")
@@ -247,7 +249,7 @@ class App(MigrationHints):
 
         Args:
             name: as for :meth:`job`; likewise ``expires``, ``history``, ``schedule`` and ``timezone``.
-            attempts: the default for its steps; likewise ``backoff`` and ``retry_on``. The body is never retried.
+            attempts: the default for its steps; likewise ``backoff``, ``retry_on`` and ``retry_if``. The body is never retried.
             timeout: cancel the workflow this long after its start.
             keep: how long an ended workflow is kept with its result, its journal and its key; default a day.
             max_running: the maximum number of these workflows between start and end, including those that wait.

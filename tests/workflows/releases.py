@@ -17,7 +17,7 @@ from raftq.wire.workflow_api import ANY_SIGNAL
 from raftq.workflows import CodeChanged
 from raftq.workflows.journal import read_journal
 from tests.workflows.ledger import Accountant, Ledger
-from tests.workflows.programs import SIGNALS, Interpreter, Node, Program, World, app_of
+from tests.workflows.programs import SIGNALS, Interpreter, Node, Program, Work, World, app_of
 from tests.workflows.simulation import QUEUE, Run
 
 KINDS: Final = ("safe", "patched", "broken")
@@ -42,7 +42,7 @@ class _Edits(Interpreter):
     """Runs a program as one release has it."""
 
     def __init__(self, deploys: "Deploys", release: Release, flow: Any, world: World) -> None:
-        super().__init__(flow.options(attempts=20 + release.concurrency), world)
+        super().__init__(flow, world)
         self._deploys, self._release = deploys, release
 
     async def run(self, node: Node) -> Any:
@@ -58,6 +58,10 @@ class _Edits(Interpreter):
         if node.kind == "sleep":
             self._deploys.slept[node.label].add(round(loop.time() - began, 3))
         return result
+
+    async def _step(self, node: Node) -> Any:
+        flow = self._flow.options(attempts=20 + self._release.concurrency)
+        return await flow.step(Work(self._world, node).run)
 
     def _is_patched(self, node: Node) -> bool:
         return self._release.has_patches and self._flow.patched(str(node.label))

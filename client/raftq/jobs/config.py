@@ -1,10 +1,10 @@
 """The options of ``@app.job``, and their validation."""
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from datetime import tzinfo
-from typing import Literal, TypedDict, get_args
+from typing import Any, Final, Literal, TypedDict, get_args
 
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.wire.documents import Order
@@ -14,6 +14,10 @@ from raftq.worker.exceptions import Reject, RetryError
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.worker import MAX_ATTEMPTS
 
+# The options of a run on a worker of raftq, and those that are stored as settings of the function's queue.
+RUN_OPTIONS: Final = frozenset({"attempts", "backoff", "retry_on", "retry_if", "timeout"})
+_LIMITS: Final = ("max_running", "max_running_per_group", "rate", "rate_per_group", "order")
+
 
 class WorkflowOptions(TypedDict, total=False):
     """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
@@ -22,6 +26,7 @@ class WorkflowOptions(TypedDict, total=False):
     attempts: int
     backoff: Duration | None
     retry_on: type[Exception] | tuple[type[Exception], ...]
+    retry_if: Callable[[Exception], bool] | None
     expires: Duration | None
     timeout: Duration | None
     keep: Duration | None
@@ -48,6 +53,7 @@ class JobConfig:
     attempts: int  # 0 means no limit
     backoff_s: float | None
     retry_on: tuple[type[Exception], ...]
+    retry_if: Callable[[Exception], bool] | None = None
     expires_ms: int | None
     timeout_s: float | None = None
     keep_ms: int | None
@@ -64,13 +70,34 @@ class JobConfig:
         """Check ``attempts`` now, because a string, say from the environment, would crash the worker at a failure."""
         if not isinstance(self.attempts, int):
             raise TypeError(f"attempts= must be an integer, 0 for no limit, not {self.attempts!r}")
+        if not (self.retry_if is None or callable(self.retry_if)):
+            raise TypeError(f"retry_if= is a function of the exception, not {self.retry_if!r}")
+
+    def limits(self) -> dict[str, Any]:
+        """Return the limits and the order that are set, as queue settings."""
+        return {name: value for name in _LIMITS if (value := getattr(self, name)) is not None}
+
+    def is_retryable(self, error: BaseException | None) -> bool:
+        """Return whether a job or step is retried after this error, if it has attempts left. Never raises."""
+        if isinstance(error, RetryError | WorkTimeoutError):
+            return True
+        if isinstance(error, Reject) or not isinstance(error, self.retry_on):
+            return False
+        try:
+            return self.retry_if is None or bool(self.retry_if(error))
+        except Exception as broken:  # noqa: BLE001 - the attempt needs an outcome
+            error.add_note(f"it is not retried, because retry_if has raised {broken!r}")
+            return False
 
     def is_final(self, error: BaseException | None, attempt: int) -> bool:
         """Return whether a job is not retried after this error. ``attempt`` is the number of earlier failures."""
-        retryable = (RetryError, WorkTimeoutError, *self.retry_on)
-        if isinstance(error, Reject) or not isinstance(error, retryable):
-            return True
-        return 0 < self.attempts <= attempt + 1
+        return 0 < self.attempts <= attempt + 1 or not self.is_retryable(error)
+
+
+def refuse_options(names: Iterable[str], target: str, advice: str) -> None:
+    """Raise TypeError if there are ``names``: options that would be ignored. They may end in a unit, as in ``keep_ms``."""
+    if name := max(names, default=""):
+        raise TypeError(f"{re.sub('_m?s$', '', name)}= has no effect on {target}: {advice}")
 
 
 def config_of(queue: str, options: JobOptions) -> JobConfig:
@@ -81,6 +108,7 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         attempts=options.get("attempts", MAX_ATTEMPTS),
         backoff_s=None if backoff is None else duration_s(backoff),
         retry_on=exceptions_of(options.get("retry_on", Exception)),
+        retry_if=options.get("retry_if"),
         expires_ms=None if expires is None else duration_ms(expires),
         timeout_s=None if timeout is None else duration_s(timeout) or None,  # 0: no limit
         keep_ms=None if keep is None else duration_ms(keep),
@@ -94,6 +122,14 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         is_external=options.get("external", False),
     )
     _check_limits(queue, config)
+    if config.is_external:
+        refuse_options(
+            options.keys() & RUN_OPTIONS,
+            "an external job",
+            "leave it to the program that runs the job",
+        )
+    if "schedule" not in options:
+        refuse_options(options.keys() & {"timezone"}, queue, "it has no schedule=")
     return config
 
 

@@ -142,6 +142,10 @@ class CurrentJob(MigrationHints):
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
             Reject: the follow-ups and other changes at the end of this job exceed 999 items or 3 MiB.
         """
+        if function.has_option("connection"):
+            raise MisuseError(
+                "a follow-up cannot have connection=: it is part of this job's commit"
+            )
         job, insert = function.prepare(args, kwargs)
         with function.app.around_enqueue(job, insert):
             self._state.add_follow_up(job, insert)

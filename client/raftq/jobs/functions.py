@@ -29,7 +29,7 @@ from raftq.client.sync_client import acall_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.batch import current_batch
-from raftq.jobs.config import JobConfig
+from raftq.jobs.config import JobConfig, refuse_options
 from raftq.jobs.definition import JobApp, active_run, inline_runner
 from raftq.jobs.dependencies import is_job, reference
 from raftq.jobs.enqueue import send
@@ -141,11 +141,12 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are waited
                 for automatically.
             after_any_end: run the job even if the jobs in ``after`` are cancelled, are deleted or expire.
-            priority: jobs with a higher priority run first, if the function has ``order="priority"``.
+            priority: jobs with a higher priority run first. The function needs ``order="priority"``; for a workflow,
+                set that order on its queue.
             group: a customer, a tenant or the like. Groups are served round-robin, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
             expires: cancel the job if no worker has started it within this time after it was due. Default: the
-                function's ``expires``.
+                function's ``expires``; 0: never.
             connection: enqueue the job in the transaction of this PostgreSQL connection, so that it exists only if the
                 transaction commits. The cluster must store its tasks in that database. :func:`raftq.postgres.insert`
                 lists the errors.
@@ -159,6 +160,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         after = list(after)  # a generator can be read only once
         if not all(isinstance(job, Job) for job in after):
             raise TypeError(_AFTER_IS_A_LIST)
+        if priority and not (self.config.order == "priority" or self.is_workflow):
+            refuse_options(["priority"], self.queue, 'write @app.job(order="priority")')
         options = {
             "key": key,
             "rerun": rerun or None,
@@ -190,6 +193,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     def has_option(self, name: str) -> bool:
         """Return whether :meth:`options` has set an option, such as ``key``, on this copy."""
         return name in self._options
+
+    def check_has_no_options(self, target: str, advice: str) -> None:
+        """Raise TypeError if :meth:`options` has set any, because ``target`` enqueues nothing."""
+        refuse_options(self._options, target, advice)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """Enqueue a job. When the call returns, a majority of the nodes has the job on disk.
@@ -284,7 +291,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         job.dependencies = dependencies
         if job.is_rerun:
             self._check_rerun()
-        keep_ms, expires_ms = self.keep_ms(), options.get("expires_ms") or self.config.expires_ms
+        keep_ms, expires_ms = self.keep_ms(), options.get("expires_ms", self.config.expires_ms)
         insert = Insert(
             self.queue,
             value,
@@ -361,9 +368,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     # --- keys and ids ---------------------------------------------------------------------------
 
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
-        """Return a handle for the job with this id, or for the latest job with this key. Sends no request.
+        """Return a handle for the job with this id, or with this key. Sends no request.
 
-        A handle by key looks the job up at each call, so it follows the key from one job to the next.
+        A handle by key looks the job up at each call, so it follows the key from one job to the next. It finds the
+        oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting rerun.
         """
         if id is not None and key is None:
             return self.handle_class(self, id)
@@ -434,6 +442,7 @@ class SyncFunction(JobFunction[P, R_co]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Call the function directly, without enqueuing a job."""
+        self.check_has_no_options("a direct call", "call enqueue(…)")
         result: R_co = self.function(*args, **kwargs)
         return result
 
@@ -443,5 +452,6 @@ class AsyncFunction(JobFunction[P, R_co]):
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Call the function directly. This is an ``async def`` so that frameworks see that they must await it."""
+        self.check_has_no_options("a direct call", "call enqueue(…)")
         result: R_co = await self.function(*args, **kwargs)
         return result

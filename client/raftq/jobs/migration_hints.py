@@ -21,7 +21,8 @@ JOB_OPTION_EQUIVALENTS: Final = _split_keys(
     {
         "retries max_retries max_attempts max_tries retry": "attempts=, which counts the first run too",
         "default_retry_delay retry_delay retry_backoff min_backoff": "backoff=",
-        "autoretry_for retry_when retry_exceptions": "retry_on=",
+        "autoretry_for retry_exceptions": "retry_on=",
+        "retry_when": "retry_if=",
         "time_limit soft_time_limit task_timeout job_timeout": "timeout=",
         "ignore_result store_result store_results result_ttl result_expires keep_result": "keep=",
         "queue queue_name": "name=: the queue of a job is PATH/NAME",

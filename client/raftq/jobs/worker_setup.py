@@ -16,6 +16,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import held_jobs, job_state, results
+from raftq.jobs.config import refuse_options
 from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
@@ -60,7 +61,11 @@ def worker_of(
     Raises:
         InvalidRequest: there is no function to run, there are too many, or ``only`` names an unknown one.
         ValueError: two apps have a job with the same queue.
+        TypeError: an option belongs to ``@app.job``.
     """
+    refuse_options(
+        options.keys() & {"attempts", "timeout"}, "the worker of an app", "give it to @app.job"
+    )
     client = client or apps[0].client
     all_functions = _functions_of(apps)
     runnable = runnable_functions(apps)
@@ -72,7 +77,7 @@ def worker_of(
     served |= {
         queue: each for queue, each in _functions_of(apps).items() if each.config.is_external
     }
-    schedules = ScheduleRunner(all_functions, served)
+    schedules = ScheduleRunner(all_functions)
     queues = [function.queue for _, function in runnable]
     if not queues:
         raise InvalidRequest(
@@ -143,7 +148,7 @@ def handle_jobs(
         handler,
         attempts=function.config.attempts,
         backoff=backoff_s,
-        retry_on=function.config.retry_on,
+        retry_if=function.config.is_retryable,
         failed_value=job_state.failed_value,
         replacement=partial(
             held_jobs.replacement, queue=function.queue, keep_ms=function.config.keep_ms

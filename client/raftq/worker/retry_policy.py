@@ -43,6 +43,8 @@ class RetryPolicy:
     dead_letter_queue: Callable[[str], str]  # maps a queue to its dead-letter queue
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     """The exceptions after which a task is retried. Any other one moves it to the dead-letter queue at once."""
+    retry_if: Callable[[BaseException], bool] = lambda _error: True
+    """A further condition on those exceptions. It must not raise."""
     failed_value: Callable[[Task], object] = _keep_value
     """Returns the value to store at a retry or a move; UNSET keeps it. Jobs update their header with this."""
     failed_result: Callable[[Task, BaseException], object] | None = None
@@ -73,7 +75,9 @@ class RetryPolicy:
 
     def after_raise(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after the handler has raised any error but Snooze, StopWorker or FatalWorkerError."""
-        if isinstance(error, (RetryError, Reject, *self.retry_on)):
+        if isinstance(error, RetryError | Reject) or (
+            isinstance(error, self.retry_on) and self.retry_if(error)
+        ):
             return self.retry_or_move(task, error)
         return self.give_up(task, error)
 

@@ -184,6 +184,7 @@ class Worker:
         backoff: Duration | None = None,
         retry_on: tuple[type[BaseException], ...] = (BaseException,),
         timeout: Duration | None = None,
+        retry_if: Callable[[BaseException], bool] | None = None,
         failed_value: Callable[[Task], object] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
         failed_result: Callable[[Task, BaseException], object] | None = None,
@@ -193,8 +194,8 @@ class Worker:
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
         not in ``retry_on`` moves the task to the dead-letter queue at once.
 
-        The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
-        returns the value to store in a failed task.
+        The last four arguments are hooks for jobs, and must not raise. ``retry_if`` narrows ``retry_on``.
+        ``failed_value`` returns the value to store in a failed task.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
         ``failed_result`` returns the ``result`` of a move to the dead-letter queue, for the task's parent.
 
@@ -208,6 +209,7 @@ class Worker:
         overrides = {
             "attempts": attempts,
             "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
+            "retry_if": retry_if,
             "failed_value": failed_value,
             "failed_result": failed_result,
         }

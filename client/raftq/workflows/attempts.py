@@ -42,26 +42,13 @@ class StepCall(NamedTuple):
     is_async: bool
     codec: Result
     config: JobConfig
-    retry_if: Callable[[Exception], bool] | None
     check_arguments: Callable[[], None] | None  # warns if objects that were not copied have changed
 
     def is_final(self, error: BaseException | None, failures: int) -> bool:
         """Return whether the step is not retried after this error, given the number of earlier failures."""
         if isinstance(error, Snooze):
             return False
-        if isinstance(error, MisuseError) or self.config.is_final(error, failures):
-            return True
-        if (
-            self.retry_if is None
-            or isinstance(error, RetryError)
-            or not isinstance(error, Exception)
-        ):
-            return False
-        try:
-            return not self.retry_if(error)
-        except Exception as broken:  # noqa: BLE001 - the attempt needs an outcome
-            error.add_note(f"it is not retried, because retry_if has raised {broken!r}")
-            return True
+        return isinstance(error, MisuseError) or self.config.is_final(error, failures)
 
 
 # With slots, Python 3.11 reports an assignment to an unknown attribute as a TypeError about super().

@@ -26,7 +26,7 @@ from uuid import UUID
 import msgspec
 
 from raftq.errors import MisuseError
-from raftq.jobs.config import exceptions_of
+from raftq.jobs.config import exceptions_of, refuse_options
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.job_state import with_header
 from raftq.jobs.serialization.arguments import check_hint, encode
@@ -84,7 +84,6 @@ class BaseFlow:
         self._workflow = workflow
         self._overrides: dict[str, Any] = {}  # fields of ``JobConfig``
         self._name = ""
-        self._retry_if: Callable[[Exception], bool] | None = None
         self._undo: Callable[[Any], object] | None = None
 
     def options(
@@ -99,6 +98,8 @@ class BaseFlow:
         name: str = "",
     ) -> Self:
         """Return a copy of the flow whose steps have these options, added to any earlier ones.
+
+        ``undo`` and ``name`` also apply to ``child``, ``map`` and ``enqueue``. Any other use raises ``TypeError``.
 
         Args:
             attempts: how many times a step can fail before the body gets its exception; 0 means no limit.
@@ -115,11 +116,11 @@ class BaseFlow:
             "backoff_s": None if backoff is None else duration_s(backoff),
             "timeout_s": None if timeout is None else duration_s(timeout),
             "retry_on": None if retry_on is None else exceptions_of(retry_on),
+            "retry_if": retry_if,
         }
         other = copy(self)
         other._overrides = self._overrides | {k: v for k, v in given.items() if v is not None}  # noqa: SLF001 - a copy
         other._name, other._undo = name or self._name, undo or self._undo  # noqa: SLF001 - a copy
-        other._retry_if = retry_if or self._retry_if  # noqa: SLF001 - a copy
         return other
 
     @property
@@ -148,8 +149,9 @@ class BaseFlow:
     def progress(self) -> Any:
         """The last value that the body has assigned, as JSON types, or None. A restart resets it.
 
-        It is stored within two seconds, and appears in ``handle.status().progress``, ``raftq get`` and the dashboard. The
-        journal does not record it, so you can add and change assignments while workflows are in progress.
+        It appears within two seconds in ``handle.status().progress``, ``raftq get`` and the dashboard. If you assign it
+        right after a ``receive``, it is there when the sender's ``send(wait=…)`` returns.
+        The journal does not record it, so you can add and change assignments while workflows are in progress.
 
         Raises:
             TypeError: the progress is not JSON-serializable.
@@ -249,7 +251,8 @@ class AsyncFlow(BaseFlow):
         loses the function's changes to them.
 
         Raises:
-            TypeError: no result could be decoded by the return type hint.
+            TypeError: no result could be decoded by the return type hint, or the function is a job with options that
+                need its queue, such as ``rate`` or ``key``.
             MisuseError: the function is a workflow, or enqueues one or a job. Use :meth:`child` or :meth:`enqueue`.
         """
         while isinstance(function, partial):
@@ -277,7 +280,7 @@ class AsyncFlow(BaseFlow):
         name = self._name or name_of(function)
         row = Row("step", name, values.outline(shown), values.digest_of(shown, objects))
         check = partial(_warn_if_changed, row, shown, objects) if objects else None
-        action = StepCall(call, is_async_function(function), codec, config, self._retry_if, check)
+        action = StepCall(call, is_async_function(function), codec, config, check)
         return self._ask(row, action, codec.decode_result)
 
     def child(
@@ -298,15 +301,14 @@ class AsyncFlow(BaseFlow):
     ) -> asyncio.Future[str]:
         """Enqueue a job or a workflow exactly once, without waiting for it to run. The future has its id.
 
-        If its ``key`` is in use, nothing is enqueued, and the id is empty.
+        If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is replaced.
         """
         return self._insert("enqueue", function, args, kwargs, lambda id_, _zones: id_)
 
     def _insert(
         self, kind: Kind, function: JobFunction[..., Any], args: Any, kwargs: Any, read: Decode
     ) -> Command:
-        if function.has_option("rerun") or function.has_option("connection"):
-            raise MisuseError("a workflow cannot enqueue with rerun= or connection=: use a step")
+        self._check_child_options(function)
         job, insert = function.prepare(args, kwargs)
         if any(dependency.is_by_key for dependency in job.dependencies.values()):
             raise MisuseError("a child cannot wait for a job that is given by key: use job(id=…)")
@@ -316,12 +318,25 @@ class AsyncFlow(BaseFlow):
         )
         return self._ask(row, ChildCall(function, insert), read)
 
+    def _check_child_options(self, function: JobFunction[..., Any]) -> None:
+        advice = (
+            f"give it to the decorator of {function.name}, or limit the wait with asyncio.timeout"
+        )
+        refuse_options(self._overrides, "a job or workflow that a flow starts", advice)
+        if function.has_option("rerun") or function.has_option("connection"):
+            raise MisuseError("a workflow cannot enqueue with rerun= or connection=: use a step")
+
+    def _check_has_no_options(self, method: str) -> None:
+        others = {"name": self._name, "undo": self._undo}
+        given = [*self._overrides, *filter(others.get, others)]
+        refuse_options(given, f"flow.options(…).{method}", f"call flow.{method}(…) directly")
+
     def _ask(self, row: Row, action: Any = None, read: Decode | None = None) -> Command:
         self._check_caller()
         command = Command(self._machine, row, action, read)
-        if self._undo is not None and row.kind != "timer":
+        if self._undo is not None:
             plain = AsyncFlow(self._machine, self._workflow)
-            plain._overrides, plain._retry_if = self._overrides, self._retry_if
+            plain._overrides = self._overrides
             command.undo = partial(plain.step, self._undo)  # type: ignore[assignment] # it returns a Command
         return command
 
@@ -362,6 +377,7 @@ class AsyncFlow(BaseFlow):
         """
         if concurrency < 1:
             raise ValueError("concurrency= must be 1 or more")
+        self._check_child_options(function)
         if function.has_option("key"):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
         copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
@@ -414,10 +430,12 @@ class AsyncFlow(BaseFlow):
         If the body then runs other steps, the next compensation tries it again, with the same idempotency key.
         """
         self._check_caller()
+        self._check_has_no_options("compensate")
         await self._machine.compensate()
 
     def sleep(self, duration: Duration) -> asyncio.Future[None]:
         """Wait without occupying a worker. A negative timedelta counts as 0."""
+        self._check_has_no_options("sleep")
         return self._ask(Row("timer", "", self._time_after(duration)))
 
     def _time_after(self, duration: Duration) -> int:
@@ -426,14 +444,15 @@ class AsyncFlow(BaseFlow):
 
     def sleep_until(self, at: datetime) -> asyncio.Future[None]:
         """Wait until the cluster's clock shows ``at``. A datetime without a time zone is the worker's local time."""
+        self._check_has_no_options("sleep_until")
         timer = self._ask(Row("timer", "", round(at.timestamp() * 1_000)))
         timer.is_fixed = True
         return timer
 
     @overload
-    async def receive(self, name: str, *, timeout: Duration | None = None) -> Any: ...  # noqa: ASYNC109
-    @overload
     async def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...  # noqa: ASYNC109
+    @overload
+    async def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = ...) -> Any: ...  # noqa: ASYNC109 # fmt: skip
     async def receive(self, name: str, type_: Any = Any, *, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - public API
         """Wait for the oldest unread signal with this name, and return its value as ``type_``.
 
@@ -463,6 +482,7 @@ class AsyncFlow(BaseFlow):
     ) -> tuple[str, Any]:
         """Even a timeout of 0 is a timer, which fires only after older mail."""
         self._check_caller()
+        self._check_has_no_options("receive")
         if not names or not all(isinstance(name, str) for name in names):
             raise TypeError("a signal's name is a string, and receive_any takes one or more")
         machine, deadline = self._machine, None
@@ -533,6 +553,10 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
 def _check_step(function: Any) -> None:
     if isinstance(function, JobFunction) and function.is_workflow:
         raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
+    if isinstance(function, JobFunction):
+        config, advice = function.config, f"write flow.child({function.name}, …)"
+        function.check_has_no_options("a step", advice)
+        refuse_options(["external"] if config.is_external else config.limits(), "a step", advice)
     owner = getattr(function, "__self__", None)
     if isinstance(owner, JobFunction) and function.__name__ in ("enqueue", "aenqueue"):
         raise MisuseError(f"to enqueue exactly once, write flow.enqueue({owner.name}, …)")

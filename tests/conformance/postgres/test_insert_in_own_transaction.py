@@ -363,7 +363,7 @@ async def test_enqueue_can_join_transaction(person, database, backend, monkeypat
     monkeypatch.setenv("RAFTQ_POSTGRES_SCHEMA", database.schema)
     app = App("/shop")
 
-    @app.job(keep="1d")
+    @app.job(keep="1d", order="priority")
     def charge(order: int, after: Job[None] | None = None) -> None: ...
 
     for order in (7, 77):  # the second is a duplicate

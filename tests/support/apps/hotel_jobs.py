@@ -27,7 +27,7 @@ class Stay:
 # --- mails ----------------------------------------------------------------------------------------
 
 
-@app.job(keep="1d")
+@app.job(keep="1d", order="priority")
 def write_to(guest: str, text: str = "See you soon!") -> None:
     """Send a mail."""
     told.append((guest, text))

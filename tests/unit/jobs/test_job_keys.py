@@ -21,7 +21,7 @@ def run(what: str) -> str:
     return what
 
 
-@app.job(attempts=2, keep="1d", order="fifo", max_running=1)
+@app.job(attempts=2, keep="1d", order="priority", max_running=1)
 async def do(what: str) -> str:
     return run(what)
 

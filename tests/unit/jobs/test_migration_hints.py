@@ -91,7 +91,7 @@ def test_enqueue_accepts_json_values_for_loose_type_hints() -> None:
 
 def test_enqueue_accepts_argument_named_like_foreign_option() -> None:
     with app.inline():
-        send_mail.options(priority=1).enqueue("ada", retries=2)
+        send_mail.options(delay=1).enqueue("ada", retries=2)
 
 
 def test_enqueue_points_misplaced_decorator_option_to_decorator() -> None:

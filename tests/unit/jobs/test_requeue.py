@@ -15,7 +15,7 @@ def total(amounts: list[int]) -> int:
     return sum(amounts)
 
 
-@app.job
+@app.job(order="priority")
 def send_mail(to: str) -> None: ...
 
 

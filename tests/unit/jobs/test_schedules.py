@@ -360,7 +360,7 @@ async def test_schedule_catches_up_missed_run_after_option_change() -> None:
 async def test_schedule_update_does_not_recreate_deleted_schedule(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    hourly, runner = Hourly(), ScheduleRunner((), ())
+    hourly, runner = Hourly(), ScheduleRunner(())
     monkeypatch.setattr("raftq.jobs.scheduling.scheduler.RETRY_PAUSE_S", 0)
     async with hourly.queue.async_client() as client:
         await runner.write(client, hourly.app().functions.values(), may_create=True)
@@ -398,3 +398,31 @@ def test_job_of_missed_runs_has_the_deadline_of_the_last_one() -> None:
     job = schedule.job(now_ms=18 * HOUR_MS + 35 * MINUTE_MS)
     assert job is not None
     assert job.expires_ms == 85 * MINUTE_MS
+
+
+@pytest.mark.parametrize("reason", ["pause", "snooze", "rate"])
+def test_schedule_adds_no_run_while_last_one_waits(reason: str) -> None:
+    app = raftq.App("/shop")
+
+    @app.job(schedule="1m", rate="1/h" if reason == "rate" else None)
+    async def digest() -> None:
+        if reason == "snooze":
+            raise raftq.Snooze("47s")
+
+    with InMemoryApp(app) as jobs:
+        app.client.configure(digest.queue, paused=reason == "pause")
+        jobs.advance("7m")
+        assert len(list(app.jobs())) == 1
+
+
+@pytest.mark.parametrize(("overlap", "count"), [(True, 3), (False, 1)])
+def test_schedule_counts_suspended_workflow_as_running(overlap: bool, count: int) -> None:
+    app = raftq.App("/shop")
+
+    @app.workflow(schedule=Schedule("1m", overlap=overlap))
+    async def review(flow: raftq.AsyncFlow) -> None:
+        await flow.receive("approved")
+
+    with InMemoryApp(app) as jobs:
+        jobs.advance("3m")
+        assert len(list(app.jobs())) == count

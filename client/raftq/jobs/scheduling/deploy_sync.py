@@ -42,7 +42,12 @@ MAX_SEEN: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 
-_LIMITS: Final[tuple[str, ...]] = ("max_running", "max_running_per_group", "rate", "rate_per_group")
+# The queue settings that code can write, each with the argument of ``raftq queues set`` that takes it back.
+_RESETS: Final = {
+    **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group"), 0),
+    "order": "random",
+    "history_ms": "inherit",
+}
 
 _log: Final = logging.getLogger("raftq.worker")
 
@@ -85,9 +90,7 @@ class DeploySync:
         ]
         still_current = [function for function in current if function.queue in self._current_queues]
         # Write limits only when this code becomes current, because an operator may have changed them since.
-        await write_limits(
-            client, [function for function in newly_current if not function.config.is_external]
-        )
+        await write_limits(client, newly_current)
         await self._schedules.write(client, newly_current, may_create=True)
         # Write existing schedules again, in case a write has failed or was overwritten.
         await self._schedules.write(
@@ -162,7 +165,11 @@ def record_of(function: JobDefinition) -> FunctionRecord:
 
 def digest_of(function: JobDefinition) -> str:
     """Return a digest of the record, the schedule and the limits that the code sets for a function."""
-    limits, schedule, record = limits_of(function), schedule_in_code(function), record_of(function)
+    limits, schedule, record = (
+        function.config.limits(),
+        schedule_in_code(function),
+        record_of(function),
+    )
     if not limits and schedule is None and record == FunctionRecord():
         return _EMPTY_DIGEST
     text = msgspec.json.encode((limits, schedule, record), order="sorted")
@@ -229,18 +236,19 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
     Raises:
         PermissionDenied: there is something to store, and the token may not read or change the settings.
     """
-    wanted = {function.queue: limits_of(function) for function in functions}
+    wanted = {function: function.config.limits() for function in functions}
     try:
         rows = {row.pattern: row for row in await client.settings()}
     except PermissionDenied:
         if any(wanted.values()):
             raise
         return  # nothing is to be stored, so only the warning about extra limits is lost
-    for queue, limits in wanted.items():
+    for function, limits in wanted.items():
+        queue = function.queue
         row = rows.get(queue, Settings(pattern=queue))
         current = {name: value for name, value in asdict(row).items() if value is not UNSET}
-        del current["pattern"]
-        _warn_about_extra_limits(queue, current, limits)
+        if not function.config.is_external:  # otherwise other code may set them
+            _warn_about_extra_settings(function, current)
         if any(current.get(name) != value for name, value in limits.items()):
             try:
                 await client.configure(queue, **limits)
@@ -248,15 +256,17 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
                 raise PermissionDenied(_permission_hint(queue, limits), code=error.code) from error
 
 
-def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[str, Any]) -> None:
-    extra = {name: current[name] for name in _LIMITS if name in current and name not in in_code}
+def _warn_about_extra_settings(function: JobDefinition, current: dict[str, Any]) -> None:
+    extra = {
+        name.removesuffix("_ms"): reset
+        for name, reset in _RESETS.items()
+        if current.get(name, reset) != reset and getattr(function.config, name) is None
+    }
     if extra:
-        _log.warning(
-            "%s has a limit that its code does not have: %s. If older code has set it, remove it: %s",
-            queue,
-            _format_options(extra),
-            _set_command(queue, dict.fromkeys(extra, 0)),  # 0 removes a limit
+        text = (
+            "%s has a setting that its code does not have. If older code has set it, remove it: %s"
         )
+        _log.warning(text, function.queue, _set_command(function.queue, extra))
 
 
 def _permission_hint(queue: str, limits: dict[str, Any]) -> str:
@@ -267,15 +277,5 @@ def _permission_hint(queue: str, limits: dict[str, Any]) -> str:
 
 
 def _set_command(queue: str, limits: dict[str, Any]) -> str:
-    return f"raftq queues set {queue} {_format_options(limits)}"
-
-
-def _format_options(limits: dict[str, Any]) -> str:
-    """Format limits as command-line options."""
-    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in limits.items())
-
-
-def limits_of(function: JobDefinition) -> dict[str, Any]:
-    """Return the limits and the order that the code sets for a function, as queue settings."""
-    limits = {name: getattr(function.config, name) for name in (*_LIMITS, "order")}
-    return {name: value for name, value in limits.items() if value is not None}
+    options = [f"--{name.replace('_', '-')} {value}" for name, value in limits.items()]
+    return f"raftq queues set {queue} {' '.join(options)}"

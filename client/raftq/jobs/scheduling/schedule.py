@@ -45,7 +45,7 @@ class Schedule:
             If it is longer than the time between two runs, some runs are skipped.
         start: no run before this time; a datetime without a time zone is local time.
         end: no run after this time, except one that ``jitter`` has delayed.
-        overlap: if false, skip a run while the job of the last one still waits or runs.
+        overlap: if false, skip a run while the last one is running. While that is waiting, runs are always skipped.
 
     Raises:
         ValueError: ``text`` is neither a cron expression nor an interval, or the time zone does not exist.

@@ -2,7 +2,8 @@
 
 The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task becomes ready when the next run is due.
 The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
-loses a run or duplicates it. If runs were missed because no worker was running, they are coalesced into one job.
+loses a run or duplicates it. Runs that are due while no worker is running, or while the last job still waits, are
+coalesced into one job.
 
 A schedule that comes from ``@app.job`` has the function's queue as its key. It is written by the workers with the newest
 code (:mod:`raftq.jobs.scheduling.deploy_sync`). They leave its state, such as a pause, unchanged. If the code no longer
@@ -149,14 +150,11 @@ def schedules_queue(path: str) -> str:
 class ScheduleRunner:
     """Stores the schedules of a worker's functions, and handles the schedule tasks that become due.
 
-    Args:
-        defined: the queues of the functions that the worker's code has.
-        served: those of them that were not left to other workers with ``--only``.
+    ``defined`` has the queues of the functions in the worker's code, even of those that ``--only`` leaves to others.
     """
 
-    def __init__(self, defined: Container[str], served: Container[str]) -> None:
+    def __init__(self, defined: Container[str]) -> None:
         self._defined = defined
-        self._served = served
         # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first
         # claim.
         self._client: AsyncClient | None = None
@@ -201,16 +199,17 @@ class ScheduleRunner:
         """Return the modification for a due schedule whose last job, ``last``, has not ended yet."""
         now_ms = task.modified  # the time of the claim
         is_defined = schedule.queue in self._defined
-        if is_defined and has_failed(last) and not is_held(last, last.queue, now_ms):
-            # Retry it now instead of adding a job that would overlap it.
-            return _advance(task, schedule, enqueue=False, retry=last)
-        if schedule.queue not in self._served and not last.claims:
-            # This worker does not run the function, and the others do not either or are behind. So add no job, even
-            # with ``overlap``.
-            if schedule.in_code and not is_defined and now_ms - last.created > UNUSED_LIFETIME_MS:
-                return Modification(deletes=[last])  # the worker adds the delete of ``task``
-            return _advance(task, schedule, enqueue=False)
-        return _advance(task, schedule, enqueue=schedule.overlap)
+        # A workflow also runs between its claims, unless a step is failing or its code is missing.
+        is_live_workflow = last.kind == "workflow" and last.claims and not last.err
+        if is_live_workflow or is_held(last, last.queue, now_ms):
+            return _advance(task, schedule, enqueue=schedule.overlap)
+        is_abandoned = (
+            not (is_defined or last.claims) and now_ms - last.created > UNUSED_LIFETIME_MS
+        )
+        if schedule.in_code and is_abandoned:
+            return Modification(deletes=[last])  # the worker adds the delete of ``task``
+        retry = last if is_defined and has_failed(last) else None
+        return _advance(task, schedule, enqueue=False, retry=retry)
 
     async def _last_job(self, schedule: ScheduleTask) -> Task | None:
         """Return the job of the last run, if it has not ended."""
