@@ -247,7 +247,11 @@ class Generator:
             options=op.InsertOptions(key_rule=self._pick(op.REPLACING_RULES)),
         )
         claim = self._draw(op.Claim, queues=("/a",))
-        return Entry([[op.Modify(op.MODIFY, (), "", [insert]), claim]])
+        operations = [op.Modify(op.MODIFY, (), "", [insert]), claim]
+        if self._random.random() < 0.3:  # a webhook that an earlier use of the key may have had
+            post = self._draw(op.Post, id="", queue="/a", key="x", signal_id="s1")
+            operations.append(op.Modify(op.MODIFY, (), "w2", more=op.More(posts=[post])))
+        return Entry([operations])
 
     def _wait(self) -> list[Any]:
         """Act as a workflow's worker: claim it, fail it, or release it until mail comes, mostly with a new child."""
