@@ -31,6 +31,17 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
         _os.register_at_fork(**hooks)
 
 
+def memory_file(size_bytes: int) -> int:
+    """Return the descriptor of a new file of zeros without a name. On Linux, it needs no writable directory."""
+    if hasattr(os, "memfd_create"):
+        descriptor: int = _os.memfd_create("raftq")
+    else:
+        descriptor, path = import_module("tempfile").mkstemp()
+        _os.unlink(path)
+    os.ftruncate(descriptor, size_bytes)
+    return descriptor
+
+
 def user_name() -> str:
     """Return the name of the user who runs this process."""
     if not IS_POSIX:

@@ -39,7 +39,7 @@ INTERNAL: Final = {
     "Snooze": "value",
     "StopFlag": "set was_seen",
     "StreamEvent": "of",
-    "Worker": "active_runs background handle is_interrupted last_error on_blocked on_start services",
+    "Worker": "active_runs background deadlines handle is_blocked is_interrupted isolation last_error on_blocked on_start services",
     "Workflow": "body check_journal register",
 }
 """By class and for its subclasses, the members that only raftq's own modules use."""

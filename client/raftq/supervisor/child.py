@@ -1,5 +1,6 @@
 """The worker's side of supervision: send a heartbeat once a second, and exit when the worker reaches a limit."""
 
+import asyncio
 import atexit
 import faulthandler
 import logging
@@ -7,16 +8,22 @@ import os
 import sys
 import threading
 from asyncio import AbstractEventLoop
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from signal import SIGQUIT, SIGUSR1, SIGUSR2
 from typing import Final
 
+from raftq.client.async_client import AsyncClient
+from raftq.errors import RaftqError
+from raftq.model.tasks import Change, Task
 from raftq.platforms import resident_bytes
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, STARTING, WORKING
+from raftq.supervisor.supervisor import DRAINING, SET_ASIDE, STARTING, WORKING
 from raftq.worker import Worker
+from raftq.worker.deadlines import Deadlines, Limit
+from raftq.worker.execution import TaskRun, WorkTimeoutError
+from raftq.worker.retry_policy import RetryPolicy
 from raftq.worker.signals import install_signal_handlers
 
 # The heartbeat for each state of a worker; the default is WORKING.
@@ -32,19 +39,29 @@ class SupervisedWorker:
 
     Args:
         pipe: file descriptor of the pipe to the supervisor.
+        deadlines: the memory that is shared with it.
         max_memory_bytes: above this resident size, the worker finishes its tasks and exits; 0 means no limit.
         reload: exit when a source file changes.
     """
 
     has_supervisor: Final = True  # if so, ``raftq work`` shows the process in each log line
 
-    def __init__(self, pipe: int, *, max_memory_bytes: int = 0, reload: bool = False) -> None:
+    def __init__(
+        self,
+        pipe: int,
+        deadlines: Deadlines | None = None,
+        *,
+        max_memory_bytes: int = 0,
+        reload: bool = False,
+    ) -> None:
         self._pipe = pipe
+        self._deadlines = deadlines or Deadlines()
         self._max_memory_bytes = max_memory_bytes
         self._sources = SourceWatcher() if reload else None
         self._worker: Worker | None = None
         self._stopped = threading.Event()
-        self._has_blocked_function = False
+        self._suspect: TaskRun | None = None  # the one that ran alone at the last check
+        self._has_isolated = False  # for so long that another process takes over
         self._is_retiring = False
 
     def start(self) -> None:
@@ -70,12 +87,15 @@ class SupervisedWorker:
 
     def watch(self, worker: Worker) -> None:
         """Send the heartbeats for this worker from now on, and retire it if one of its functions is blocked."""
+        on_start = worker.on_start
 
-        def on_blocked() -> None:
-            self._has_blocked_function = True
-            self._retire(worker, "a function is blocked")
+        async def before_claims(client: AsyncClient) -> None:
+            await _record_overruns(worker, self._deadlines.take_overruns())
+            if on_start is not None:
+                await on_start(client)
 
-        worker.on_blocked = on_blocked
+        worker.on_start, worker.deadlines = before_claims, self._deadlines
+        worker.on_blocked = lambda: self._retire(worker, "a function is blocked")
         self._worker = worker
 
     def exit_if_blocked(self, code: int) -> None:
@@ -83,7 +103,7 @@ class SupervisedWorker:
 
         Python would wait for a thread pool of that function, which would keep working beside the task's next attempt.
         """
-        if self._has_blocked_function:
+        if self._worker is not None and self._worker.is_blocked:
             atexit._run_exitfuncs()  # noqa: SLF001 - os._exit would skip the exit hooks
             sys.stdout.flush()
             os._exit(code)
@@ -113,11 +133,20 @@ class SupervisedWorker:
     def check(self, worker: Worker) -> None:
         """Send a heartbeat, and stop the worker if a source file has changed or a limit is reached.
 
-        No heartbeat is sent while a handler blocks the event loop past its timeout, so the worker then counts as
-        frozen.
+        No heartbeat is sent while a function without a timeout blocks the event loop past the timeout of another, so
+        the worker then counts as frozen.
         """
-        if not any(run.is_past_deadline() for run in worker.active_runs):
-            os.write(self._pipe, HEARTBEATS.get(worker.state, WORKING))
+        self._check_isolation(worker)
+        if self._deadlines.is_executing() or not any(
+            run.is_past_deadline() for run in worker.active_runs
+        ):
+            is_set_aside = worker.is_blocked or self._has_isolated
+            os.write(
+                self._pipe, SET_ASIDE if is_set_aside else HEARTBEATS.get(worker.state, WORKING)
+            )
+        if worker.state == "running" and (overruns := self._deadlines.take_overruns()):
+            recording = _record_overruns(worker, overruns)
+            asyncio.run_coroutine_threadsafe(recording, worker.services.threads.loop)
         if self._sources is not None and self._sources.have_changed():
             _log.info("a source file has changed: restarting")
             self._sources = None  # report the change only once
@@ -125,9 +154,53 @@ class SupervisedWorker:
         if self._max_memory_bytes and resident_bytes() > self._max_memory_bytes:
             self._retire(worker, "this process has reached its --max-memory")
 
+    def _check_isolation(self, worker: Worker) -> None:
+        """Give way to another process if one suspect pauses the claims at two checks, and exit after that suspect."""
+        if self._suspect is not None and self._suspect.is_active():
+            self._has_isolated = True
+        elif self._has_isolated:
+            self._retire(worker, "this process has run a task alone")
+        elif worker.isolation is not None:
+            self._suspect = worker.isolation.suspect
+
     def _retire(self, worker: Worker, reason: str) -> None:
         """Let the worker finish its tasks and exit. Its next heartbeat makes the supervisor start a successor."""
         if not self._is_retiring:
             self._is_retiring = True
             _log.warning("%s; another one takes over, and this one finishes its tasks", reason)
             worker.stop_when_done()
+            for run in worker.active_runs if worker.is_blocked else ():
+                # A workflow leaves after its running steps.
+                run.lease.context.is_worker_stopping = True
+
+
+async def _record_overruns(worker: Worker, overruns: list[Limit]) -> None:
+    """Store the timeouts for which the supervisor has killed another worker, on behalf of that worker."""
+    services = worker.services
+    for id_ in dict.fromkeys(limit.task_id for limit in overruns):
+        limits = [limit for limit in overruns if limit.task_id == id_]
+        try:
+            task = await services.client.task(id_)
+            if task.claimant and task.claims == limits[0].claims and task.queue in worker.queues:
+                changes = _changes_after(services.config(task.queue).policy, task, limits)
+                await services.client.modify(changes=changes, claimant=task.claimant)
+                _log.error(
+                    "task %s of %s has timed out, and has blocked its process", id_, task.queue
+                )
+        except RaftqError as error:
+            _log.warning("cannot record the timeout of task %s: %s", id_, error)
+
+
+def _changes_after(policy: RetryPolicy, task: Task, limits: list[Limit]) -> Sequence[Change]:
+    kind, error = limits[0].kind, WorkTimeoutError(limits[0].timeout_s)
+    # The next claim finds these attempts in the error, and journals their failures.
+    if kind == "step":
+        err = "; ".join(limit.step for limit in limits)
+        return [task.change(delay=0, err=err, reason_code="step_failed")]
+    if kind == "body":  # it is never retried
+        error.add_note(
+            "the body of the workflow has blocked its worker: move the blocking call into a step"
+        )
+        return policy.give_up(task, error).modification.changes
+    error.add_note("it has blocked the event loop or held the GIL, so its process was killed")
+    return policy.retry_or_move(task, error).modification.changes

@@ -18,6 +18,14 @@ HEALTHY_S: Final = 10.0  # a worker that ran for longer than this resets the res
 RESTART: Final = Backoff(0.5, 10.0)
 
 
+def overrun_grace_s(heartbeat_timeout_s: float) -> float:
+    """Return how long a function may block its worker after its timeout.
+
+    A frozen worker's leases may be half over, and another process must record the failure within the rest.
+    """
+    return min(heartbeat_timeout_s / 6, 10.0)
+
+
 class StopMode(IntEnum):
     """How a worker is stopped. Higher values are more forceful."""
 

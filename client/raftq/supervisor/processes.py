@@ -11,8 +11,9 @@ from contextlib import suppress
 from subprocess import DEVNULL
 from typing import Final
 
-from raftq.platforms import exited_child, has_exited, parents
+from raftq.platforms import exited_child, has_exited, memory_file, parents
 from raftq.supervisor import orphan_guard
+from raftq.worker.deadlines import SIZE_BYTES, Deadlines
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
 # A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being terminated.
@@ -30,6 +31,9 @@ class WorkerProcess:
 
     def __init__(self, command: list[str], environ: Mapping[str, str] = os.environ) -> None:
         orphan_guard.open_guard(os.getpid())  # start the guard before the worker
+        memory = memory_file(SIZE_BYTES)
+        os.set_inheritable(memory, True)
+        self.deadlines = Deadlines(memory)
         self._read_end, write_end = os.pipe()
         os.set_blocking(self._read_end, False)
         os.set_inheritable(write_end, True)
@@ -37,7 +41,7 @@ class WorkerProcess:
             # In its own session, the worker does not get the terminal's Ctrl-C, and its descendants can be found.
             self.pid = orphan_guard.start_session(
                 command,
-                env={**environ, PIPE_VARIABLE: str(write_end)},
+                env={**environ, PIPE_VARIABLE: f"{write_end} {memory}"},
                 stdin=DEVNULL,
                 # The worker would inherit the supervisor's blocked signals.
                 preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ()),
@@ -47,6 +51,7 @@ class WorkerProcess:
             raise
         finally:
             os.close(write_end)
+            os.close(memory)
         # The guard sends only its SIGKILL, because a worker begins to stop by itself when the pipe breaks.
         orphan_guard.guard(self.pid, send_sigterm=False)
         self._exit_code: int | None = None
@@ -92,13 +97,16 @@ class WorkerProcess:
         return True
 
 
-def supervisor_pipe() -> int | None:
-    """Return the file descriptor of the pipe to the supervisor, or None if there is no supervisor.
+def supervisor_pipe() -> tuple[int, Deadlines] | None:
+    """Return the file descriptor of the pipe to the supervisor and their shared memory, or None without a supervisor.
 
     The environment variable is removed, so that child processes do not inherit it.
     """
-    number = os.environ.pop(PIPE_VARIABLE, None)
-    return None if number is None else int(number)
+    if PIPE_VARIABLE not in os.environ:
+        return None
+    pipe, memory = map(int, os.environ.pop(PIPE_VARIABLE).split())
+    os.set_inheritable(memory, False)
+    return pipe, Deadlines(memory)
 
 
 def reap_orphans(known: Container[int]) -> None:

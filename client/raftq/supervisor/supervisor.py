@@ -1,8 +1,8 @@
 """Keep a given number of worker processes running: replace those that exit, and kill those that are frozen.
 
 Each worker writes a heartbeat to a pipe once a second. The supervisor has N slots (:class:`Slot`). Each slot holds
-one worker that claims tasks, and at most one predecessor that is draining. During a restart, the predecessor is first
-outdated: it keeps claiming until its successor does. ``processes`` starts the processes, and ``signals`` runs the main
+one worker that claims tasks, and at most one predecessor that is draining, besides those that are set aside. During a
+restart, the predecessor is first outdated: it keeps claiming until its successor does. ``processes`` starts the processes, and ``signals`` runs the main
 loop.
 """
 
@@ -11,17 +11,28 @@ import signal
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from raftq.supervisor.policy import HeartbeatTimer, RestartBackoff, SignalEscalation, StopMode
+from raftq.supervisor.policy import (
+    HeartbeatTimer,
+    RestartBackoff,
+    SignalEscalation,
+    StopMode,
+    overrun_grace_s,
+)
+from raftq.worker.deadlines import Deadlines
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
 # The heartbeat of a draining worker. It contains WORKING because it also proves that the
 # worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
 DRAINING: Final = WORKING + b"l"
+# The heartbeat of a worker that claims no more tasks because a function is blocked, or because a suspect runs alone.
+SET_ASIDE: Final = DRAINING + b"a"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})
 # The maximum number of workers in a slot. Otherwise tasks that never end would fill the memory with draining processes.
 MAX_SLOT_WORKERS: Final = 2
+# Workers that are set aside do not count toward that. Above this many in a slot, the oldest has to release its tasks.
+MAX_SET_ASIDE: Final = 3
 # Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no
 # longer stops the supervisor.
 STARTUP_WINDOW_S: Final = 10.0
@@ -33,6 +44,7 @@ class Process(Protocol):
     """What the supervisor needs from a worker process."""
 
     pid: int
+    deadlines: Deadlines
 
     def read_heartbeats(self) -> bytes:
         """Return the heartbeats that have arrived since the last call."""
@@ -57,6 +69,10 @@ class WatchedWorker:
         self.started_at = now
         self.has_started = False  # true from its first WORKING heartbeat on
         self.is_draining = False  # true once it drains, or was told to stop
+        self.is_set_aside = False
+        # See ``Deadlines.overdue``; after an abort, the reasons for it.
+        self.overruns: set[bytes] = set()
+        self._overrun_timer = HeartbeatTimer(overrun_grace_s(heartbeat_timeout_s), now)
         self._escalation = SignalEscalation(drain_s)
         self._heartbeat_timer = HeartbeatTimer(heartbeat_timeout_s, now)
 
@@ -70,9 +86,12 @@ class WatchedWorker:
         beats = self.process.read_heartbeats()
         self.has_started = self.has_started or WORKING in beats
         self.is_draining = self.is_draining or DRAINING in beats
+        self.is_set_aside = self.is_set_aside or SET_ASIDE in beats
         code = self.process.poll()
         if code is not None:
             return code
+        if self._escalation.mode < StopMode.ABORT:
+            self._check_deadlines(now, is_frozen=not beats)
         is_frozen = self._heartbeat_timer.check(now, has_heartbeat=bool(beats))
         if is_frozen and self._escalation.mode < StopMode.ABORT:
             silent_s = self._heartbeat_timer.seconds
@@ -80,6 +99,17 @@ class WatchedWorker:
             self._escalation.begin(StopMode.ABORT, now)
         self._send_due_signals(now)
         return None
+
+    def _check_deadlines(self, now: float, *, is_frozen: bool) -> None:
+        earlier, self.overruns = (
+            self.overruns,
+            self.process.deadlines.overdue(now, is_frozen=is_frozen),
+        )
+        if earlier & self.overruns:
+            self.overruns &= earlier  # the others have become overdue only because of these
+        if self._overrun_timer.check(now, has_heartbeat=earlier.isdisjoint(self.overruns)):
+            _log.error("process %d is blocked by a function that has timed out", self.process.pid)
+            self._escalation.begin(StopMode.ABORT, now)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Start stopping the worker in the way that ``mode`` says."""
@@ -111,7 +141,16 @@ class Slot:
     def needs_worker(self, now: float) -> bool:
         """Return whether a new worker should be started in this slot now."""
         is_free = all(worker.is_draining or worker is self.outdated for worker in self.workers)
-        return is_free and len(self.workers) < MAX_SLOT_WORKERS and now >= self.restarts.next_at
+        count = sum(not worker.is_set_aside for worker in self.workers)
+        return is_free and count < MAX_SLOT_WORKERS and now >= self.restarts.next_at
+
+    def limit_set_aside(self, now: float) -> None:
+        """Stop the oldest workers that are set aside if there are too many, and tell the others if there is no room."""
+        set_aside = [worker for worker in self.workers if worker.is_set_aside]
+        for worker in set_aside[:-MAX_SET_ASIDE]:
+            worker.stop(StopMode.RELEASE, now)
+        for worker in self.workers:
+            worker.process.deadlines.is_crowded = len(set_aside) >= MAX_SET_ASIDE
 
     def stop_outdated(self, now: float) -> None:
         """Stop the outdated worker if its successor has begun to claim tasks."""
@@ -166,6 +205,7 @@ class Supervisor:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._slots = [Slot() for _ in range(count)]
         self._is_stopping = False
+        self._overruns: list[bytes] = []  # of dead workers, until another one gets them
         self._working_since: float | None = None
 
     @property
@@ -193,6 +233,10 @@ class Supervisor:
         for slot in slots:
             if not self._is_stopping and slot.needs_worker(now):
                 self._start_worker(slot, now)
+            slot.limit_set_aside(now)
+        for worker in self.workers:
+            if not (worker.is_draining or worker.overruns):
+                worker.process.deadlines.give_overruns(self._overruns)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Stop all workers without replacing them."""
@@ -230,6 +274,7 @@ class Supervisor:
     def _on_exit(self, slot: Slot, worker: WatchedWorker, code: int, now: float) -> None:
         """Remove an exited worker. Stop everything if the command line seems wrong, otherwise plan a replacement."""
         slot.workers.remove(worker)
+        self._overruns += worker.overruns
         if worker is slot.outdated:
             slot.outdated = None
         is_past_startup = (

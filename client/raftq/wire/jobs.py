@@ -24,6 +24,8 @@ from raftq.wire.queues import Queue, QueueSort, QueuesTotal
 MAX_IDS: Final = 1_000  # in one request
 FUNCTION_HEADER: Final = "function"  # the task header that names a function in a shared queue
 ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
+# After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
+SUSPECT_EXPIRED_LEASES: Final = 2
 
 StateFilter: TypeAlias = Literal["", JobState]
 Outcome: TypeAlias = Literal[

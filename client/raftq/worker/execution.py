@@ -27,7 +27,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -38,6 +38,7 @@ from raftq.transport.clock import Clock
 from raftq.worker.commits import Committer
 from raftq.worker.completions import Completion, Replacement, postpone, release
 from raftq.worker.contexts import TaskContexts
+from raftq.worker.deadlines import Deadlines, Limit
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker, only_error
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
@@ -85,6 +86,8 @@ class WorkerServices:
     clock: Clock
     done_log: DoneLog
     contexts: TaskContexts
+    deadlines: Deadlines | None
+    """None without a supervisor."""
     config: Callable[[str], QueueConfig]
     """Returns the configuration of a queue."""
     new_stream: Callable[[Task], StreamWriter]
@@ -227,6 +230,16 @@ class TaskRun:
         if not function.is_async:
             self._call = InterruptibleCall()
             context.call = self._call.run
+        # raftq's own dependency handler has no timeout, because a job that has succeeded would then run again.
+        timeout_s = None if function is context.on_id_conflict else self._config.timeout_s
+        if timeout_s is not None and (deadlines := self._services.deadlines):
+            limit = Limit(context.task.id, context.task.claims, timeout_s)
+            if function.is_async:
+                function = replace(
+                    function, function=partial(deadlines.call_async, limit, function.function)
+                )
+            else:
+                context.call = partial(deadlines.call_in_thread, limit, context.call)
         try:
             self._work = function.start(
                 self._services.threads,
@@ -240,10 +253,9 @@ class TaskRun:
             self._commit(self._config.policy.retry_or_move(self.lease.task, error))
             return
         self._work.add_done_callback(self._on_work_done)
-        # raftq's own dependency handler has no timeout, because a job that has succeeded would then run again.
-        if self._config.timeout_s is not None and function is not context.on_id_conflict:
-            self._deadline_s = self._services.clock.monotonic() + self._config.timeout_s
-            self._timer = asyncio.ensure_future(self._services.clock.sleep(self._config.timeout_s))
+        if timeout_s is not None:
+            self._deadline_s = self._services.clock.monotonic() + timeout_s
+            self._timer = asyncio.ensure_future(self._services.clock.sleep(timeout_s))
             self._timer.add_done_callback(self._on_timeout)
         self.phase = "working"
         self.lease.on_end = self._on_lease_end

@@ -12,6 +12,8 @@ A claim cannot ask for a certain task, so the worker holds the suspect while it 
     a running task does not end         After ``MAX_WAIT_S``, the suspect is released and the worker claims again. It
                                         waits for no suspect until that task has ended, and then twice as long, so that
                                         a suspect also gets its turn where all tasks are slow.
+
+If this takes long, a supervisor lets another process claim instead. Where it cannot start one, suspects are released.
 """
 
 import asyncio
@@ -31,6 +33,7 @@ class Isolation:
     """Runs the suspects of one worker."""
 
     def __init__(self, slots: Slots, services: WorkerServices) -> None:
+        self.suspect: TaskRun | None = None  # the last one that has paused the claims
         self._slots = slots
         self._services = services
         self._max_wait_s = MAX_WAIT_S
@@ -38,10 +41,15 @@ class Isolation:
 
     async def run_one_of(self, suspects: list[TaskRun]) -> None:
         """Run one of these unstarted runs alone, and release the others. Claim nothing until this returns."""
+        if self._services.deadlines is not None and self._services.deadlines.is_crowded:
+            for run in suspects:
+                run.release_unstarted(RETRY_DELAY_MS)
+            return
         # The one with the fewest expired leases is the least likely to crash the process.
         suspect, *others = sorted(suspects, key=lambda run: run.lease.task.expired_leases)
         for run in others:
             run.release_unstarted()
+        self.suspect = suspect
         self._slow_runs &= self._slots.runs
         try:
             may_begin = not self._slow_runs and await self._wait_until_alone(suspect)

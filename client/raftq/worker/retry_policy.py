@@ -10,7 +10,6 @@ Each decision is a ``Completion``, which the caller commits. ``docs/worker.md`` 
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final
 
 import msgspec
 from msgspec import UNSET
@@ -19,12 +18,10 @@ from raftq.errors import InvalidRequest
 from raftq.model.tasks import Modification, Task, next_attempt
 from raftq.model.tasks import dead_letter_queue as default_dead_letter_queue
 from raftq.transport.backoff import Backoff
+from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.worker.completions import DONE, Completion, with_lists
 from raftq.worker.error_text import format_error, truncate
 from raftq.worker.exceptions import Reject, RetryError
-
-# After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
-SUSPECT_EXPIRED_LEASES: Final = 2
 
 _log = logging.getLogger("raftq.worker")
 

@@ -33,6 +33,7 @@ from raftq.worker.child_processes import ChildProcesses
 from raftq.worker.commits import Committer
 from raftq.worker.completions import Replacement
 from raftq.worker.contexts import TaskContexts
+from raftq.worker.deadlines import Deadlines
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
 from raftq.worker.isolation import Isolation
@@ -118,6 +119,9 @@ class Worker:
     """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
     on_blocked: Callable[[], None] | None = None
     """A supervisor's hook that replaces this process, because one of its functions cannot be interrupted."""
+    is_blocked = False  # whether that hook was called
+    deadlines: Deadlines | None = None  # shared with a supervisor
+    isolation: Isolation | None = None  # once the worker claims
 
     def __init__(  # noqa: PLR0913 - options with defaults; callers name what they need
         self,
@@ -245,7 +249,7 @@ class Worker:
                 with logging_to_stderr():
                     runner.run(self._serve_with_signals())
             finally:
-                close_loop(runner)
+                close_loop(runner, is_blocked=self.is_blocked)
 
     def stop(self) -> None:
         """Stop: running handlers have ``drain`` to finish. You can call it from any thread."""
@@ -281,6 +285,8 @@ class Worker:
         if self.state != "new":
             raise InvalidRequest("a worker can run only once; create a new one")
         self._loop = asyncio.get_running_loop()
+        if self.deadlines is not None:
+            self.deadlines.install(self._loop)
         source = self._client
         async with AsyncExitStack() as stack:
             if isinstance(source, AsyncClient):
@@ -327,6 +333,7 @@ class Worker:
             clock=clock,
             done_log=DoneLog(clock),
             contexts=TaskContexts(),
+            deadlines=self.deadlines,
             config=self._config_of,
             on_dependency=self._on_dependency,
             notify=self._slots.notify,
@@ -383,7 +390,7 @@ class Worker:
         failures = 0
         self.state = "running"
         start_hook = self.on_start
-        isolation = Isolation(self._slots, services)
+        isolation = self.isolation = Isolation(self._slots, services)
         while True:
             capacity = self._slots.capacity()
             if self._max_tasks:
@@ -455,6 +462,7 @@ class Worker:
             _log.error("%s. %s", text % function, advice)
         else:
             _log.warning(text, function)
+            self.is_blocked = True
             self.on_blocked()
 
     def _stop_after(self, error: Exception | None) -> None:
@@ -599,9 +607,12 @@ async def keep_presence(
             await clock.sleep(PRESENCE_WAIT_S)
 
 
-def close_loop(runner: asyncio.Runner) -> None:
-    """Close a runner. If a task ignores its cancellation, leave the loop open, because closing it would hang."""
-    if stuck := runner.get_loop().run_until_complete(_cancel_all()):
+def close_loop(runner: asyncio.Runner, *, is_blocked: bool = False) -> None:
+    """Close a runner. If a task ignores its cancellation, leave the loop open, because closing it would hang.
+
+    So would a blocked thread of the loop's executor, for which a supervised worker does not wait.
+    """
+    if (stuck := runner.get_loop().run_until_complete(_cancel_all())) or is_blocked:
         threading.Thread(target=_keep_alive, args=(stuck,), daemon=True).start()
     else:
         runner.close()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -21,6 +22,7 @@ from raftq.jobs.streams import encode_chunk
 from raftq.transport.backoff import Backoff
 from raftq.wire import workflows as wire
 from raftq.worker.contexts import running_task
+from raftq.worker.deadlines import Limit
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
@@ -146,9 +148,17 @@ class Attempt:
         self._loop = environment.services.threads.loop
         self.work = self._loop.create_task(self._run())
         self.work.add_done_callback(self._on_work_done)
+        self._deadlines = None
         if timeout_s := self._step.config.timeout_s:
             error = TimeoutError(f"{command.row.name} timed out after {timeout_s:g} s")
             self._timer = self._loop.call_later(timeout_s, self._interrupt, error)
+            task, self._deadlines = environment.context.task, environment.services.deadlines
+            which = (
+                f"attempt {command.failures + 1} of step {command.number} has blocked its worker"
+            )
+            self._limit = Limit(task.id, task.claims, timeout_s, "step", which)
+            if which in task.err:  # it has already run, and a supervisor has killed its process
+                self._interrupt(error)
 
     def stop(self) -> None:
         """Interrupt the function. If it returns a result nevertheless, that counts."""
@@ -206,8 +216,11 @@ class Attempt:
         running_step.set(
             CurrentStep(command.key, command.failures, command.row.name, workflow_id, self._emit)
         )
+        call = self._call_async if self._step.is_async else self._call_in_thread
         try:
-            result = await (self._call_async() if self._step.is_async else self._call_in_thread())
+            result = await (
+                self._deadlines.call_async(self._limit, call) if self._deadlines else call()
+            )
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event
             return self._event_for(only_error(error))
         finally:
@@ -250,7 +263,12 @@ class Attempt:
             with around(CurrentJob(self.state()), middlewares):
                 return call.run(self._step.call)
 
-        result = await self._environment.services.threads.start(run, None, self._command.row.name)
+        watched = (
+            partial(self._deadlines.call_in_thread, self._limit, run) if self._deadlines else run
+        )
+        result = await self._environment.services.threads.start(
+            watched, None, self._command.row.name
+        )
         self._call = None
         if not isawaitable(result):
             return result

@@ -7,7 +7,7 @@ discarded with the claim. An entry after which nothing runs here is stored by th
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -26,15 +26,15 @@ from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import signals
 from raftq.wire import workflows as wire
 from raftq.wire.forks import copy_of, fork_advice, has_failed
-from raftq.wire.jobs import ON_REQUEST
+from raftq.wire.jobs import ON_REQUEST, SUSPECT_EXPIRED_LEASES
 from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflows import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import running_task
+from raftq.worker.deadlines import Limit
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import Context
-from raftq.worker.retry_policy import SUSPECT_EXPIRED_LEASES
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_EXPIRED_LEASES
 from raftq.workflows import children, compatibility, status
@@ -47,6 +47,8 @@ from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.values import to_raw
 
 POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, while a step runs
+# How long a body may block a supervised worker, unless its timeout is shorter.
+MAX_BODY_S: Final = 60.0
 # Expired leases in one step. Fewer than a worker's ``max_expired_leases``, so that the body can still compensate.
 MAX_CRASHES: Final = 5
 # Of both limits, for a cancellation and its undos.
@@ -132,7 +134,9 @@ class Runner:
         try:
             if successor := self._header.successor:  # someone has moved it back
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
-            self._machine.replay(entries[1:] if self._machine.has_started() else entries)
+            self._run_body(
+                self._machine.replay, entries[1:] if self._machine.has_started() else entries
+            )
             if self._machine.has_started():
                 self._resume()
             else:
@@ -150,8 +154,18 @@ class Runner:
             return self._endings.code_changed(error, self._now_ms(), progress_ms)
         finally:
             if not self._is_cached:
-                self._machine.close()
+                self._run_body(self._machine.close)
             await self._abort_work()
+
+    def _run_body(self, method: Callable[..., object], *args: object) -> None:
+        """Call a method of the machine that executes the body."""
+        if (deadlines := self._services.deadlines) is None:
+            method(*args)
+        else:
+            timeout_s = min(self._program.timeout_ms / 1_000 or MAX_BODY_S, MAX_BODY_S)
+            deadlines.call_on_loop(
+                Limit(self._task.id, self._task.claims, timeout_s, "body"), method, *args
+            )
 
     async def _use_cache(self) -> tuple[list[wire.Entry], list[LogRecord]] | None:
         """Take over the machine of an earlier claim if possible. Return its last entry, the later ones, and the mail."""
@@ -420,7 +434,7 @@ class Runner:
                 self._handled.discard(event.number)
                 if alarm := self._alarms.pop(event.number, None):
                     alarm.cancel()
-            self._machine.feed(now_ms, event)
+            self._run_body(self._machine.feed, now_ms, event)
             fed.append(event)
         return fed
 

@@ -20,7 +20,7 @@ import raftq
 
 PATIENCE_S: Final = 120.0
 SHOP: Final = """
-import os, pathlib, signal, threading, time, raftq
+import asyncio, ctypes, os, pathlib, signal, threading, time, raftq
 
 app = raftq.App("/shop")
 
@@ -50,6 +50,30 @@ def block() -> None:
     raftq.worker.execution.STUCK_S = 0.1
     threading.Thread(target=time.sleep, args=[1_000], daemon=False).start()  # as in a thread pool
     time.sleep(1_000)
+
+def hang(how: str) -> None:
+    with open("runs", "a") as runs:
+        print(how, file=runs)
+    (ctypes.PyDLL(None) if "gil" in how else time).sleep(1_000)  # PyDLL keeps the GIL
+
+in_thread = app.job(name="in_thread", keep="1h", timeout="500ms", attempts=1)(hang)
+
+@app.job(keep="1h", timeout="500ms", attempts=1)
+async def on_loop(how: str) -> None:
+    if how == "to_thread":
+        raftq.worker.execution.STUCK_S = 0.1
+        await asyncio.to_thread(hang, how)
+    if how == "subtask":
+        await asyncio.gather(on_loop("in a subtask"))
+    hang(how)
+
+@app.workflow
+async def in_step(flow, how: str) -> None:
+    await flow.step(in_thread if how == "gil" else on_loop, how)
+
+@app.workflow(timeout="500ms")
+def in_body(flow, how: str) -> None:
+    hang(how)
 """
 
 
@@ -133,6 +157,33 @@ def test_work_replaces_process_with_blocked_job_after_its_other_jobs(shop: Shop)
         until(lambda: not Path(f"/proc/{old_pid}").exists())
     assert (healthy.status().state, healthy.status().attempt) == ("finished", 0)
     assert "timed out" in blocked.status().error
+
+
+@pytest.mark.parametrize(
+    ("function", "how"),
+    [("on_loop", "gil"), ("on_loop", "subtask"), ("on_loop", "to_thread"), ("in_thread", "gil"),
+     ("in_step", "call"), ("in_step", "gil"), ("in_body", "call")],
+)  # fmt: skip
+def test_work_counts_one_failure_for_any_overrun(shop: Shop, function: str, how: str) -> None:
+    with shop.work("--processes", "1", "--concurrency", "3", "--lease", "6s"):
+        old_pid = shop.enqueue("pid").result(timeout=PATIENCE_S)
+        with pytest.raises(raftq.JobFailed, match=r"timed out after 0\.5 s"):
+            shop.enqueue(function, how).result(timeout=PATIENCE_S)
+        assert shop.enqueue("pid").result(timeout=PATIENCE_S) != old_pid
+    assert len((shop.folder / "runs").read_text().splitlines()) == 1
+
+
+def test_work_claims_other_jobs_while_suspect_runs_alone(shop: Shop) -> None:
+    suspect = shop.enqueue("wait_for", "go")
+    with raftq.Client(shop.url) as client:
+        client.modify(changes=[client.task(suspect.id).change(expired_leases=2)])
+    with shop.work("--processes", "1", "--concurrency", "3"):
+        until((shop.folder / "go is awaited").exists)
+        assert shop.enqueue("pid").result(timeout=PATIENCE_S)
+        assert "it runs alone" in shop.log()
+        (shop.folder / "go").touch()
+        until(lambda: "stopped: " in shop.log())  # so that only one process claims again
+    assert suspect.result() == "go"
 
 
 def test_killed_supervisor_leaves_no_worker_even_frozen_one(shop: Shop) -> None:

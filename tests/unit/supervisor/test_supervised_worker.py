@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import signal
 import threading
@@ -10,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec import msgpack
 from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
 from tests.support.processes.process_end import pidfd_open
 
@@ -19,7 +21,8 @@ from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING
+from raftq.supervisor.supervisor import DRAINING, SET_ASIDE
+from raftq.worker.deadlines import Deadlines, Limit
 from raftq.worker.execution import STUCK_S
 
 
@@ -118,7 +121,7 @@ async def test_blocked_job_fails_alone_when_the_others_have_finished(
         await until(hang.has_begun.is_set)
         await clock.advance(5_000 + round(STUCK_S * 1_000))
         supervised.check(worker)
-        assert os.read(pipe[0], 10) == DRAINING
+        assert os.read(pipe[0], 10) == SET_ASIDE
         await clock.advance(60_000)  # longer than the lease and the drain
         assert (await blocked.astatus()).state == "running"
         held.go_on.set()
@@ -163,6 +166,80 @@ async def test_blocked_step_is_reported_and_its_process_replaced(
     assert f"hang of task {handle.id} is blocked" in caplog.text
     assert ("--processes 1" in caplog.text) != has_supervisor
     assert "TimeoutError" in (await handle.astatus()).error
+
+
+@pytest.mark.asyncio
+async def test_deadlines_name_coroutine_that_executes_and_not_its_neighbour(app, client, pipe):
+    deadlines, held, seen = Deadlines(), Held(), []
+
+    @app.job(timeout=1)
+    async def neighbour() -> None:
+        await held(None)
+
+    @app.job(timeout=5)
+    async def blocker() -> None:
+        await until(lambda: held.started)
+        seen.extend(deadlines.overdue(math.inf, is_frozen=True))
+
+    await neighbour.aenqueue()
+    job = await blocker.aenqueue()
+    worker = app.worker(client=client, concurrency=2)
+    SupervisedWorker(pipe[1], deadlines).watch(worker)
+    async with serving(worker):
+        await until(lambda: worker.stats.done)
+        assert not deadlines.overdue(math.inf, is_frozen=True)
+    assert seen == [msgpack.encode(Limit(job.id, 1, 5.0))]
+
+
+@pytest.mark.asyncio
+async def test_check_records_overrun_unless_task_was_claimed_again(client, pipe, caplog):
+    for id_ in ("same", "again"):
+        await client.put("q", id=id_)
+        await client.claim("q")
+    deadlines, worker = Deadlines(), Worker(client, "q", handler=Held(), attempts=1)
+    supervised = SupervisedWorker(pipe[1], deadlines)
+    supervised.watch(worker)
+    async with serving(worker):
+        await until(lambda: worker.state == "running")
+        limits = [Limit("again", 0, 2), Limit("gone", 1, 2), Limit("same", 1, 2)]
+        deadlines.give_overruns([msgpack.encode(limit) for limit in limits])
+        supervised.check(worker)
+        await until(lambda: "has timed out" in caplog.text)
+    assert [(task.id, task.attempt) for task in await client.tasks("q/err")] == [("same", 1)]
+
+
+@pytest.mark.asyncio
+async def test_blocked_worker_hands_workflow_over_after_its_step(app, client, pipe):
+    held = Held()
+
+    @app.workflow
+    async def order(flow) -> None:
+        for _ in range(2):
+            await flow.step(held, None)
+
+    await order.aenqueue()
+    worker = app.worker(client=client)
+    SupervisedWorker(pipe[1]).watch(worker)
+    async with serving(worker) as running:
+        await until(lambda: held.started)
+        worker.services.on_blocked("another function")
+        held.go_on.set()
+        await running
+    assert (len(held.started), worker.stats.released) == (1, 1)
+
+
+@pytest.mark.asyncio
+async def test_worker_postpones_suspect_if_no_process_could_take_over(client, pipe):
+    await client.put("q", id="suspect")
+    await client.modify(changes=[(await client.task("suspect")).change(expired_leases=2)])
+    deadlines, held = Deadlines(), Held()
+    deadlines.is_crowded = True
+    worker = Worker(client, "q", handler=held)
+    SupervisedWorker(pipe[1], deadlines).watch(worker)
+    async with serving(worker):
+        await until(lambda: worker.stats.released)
+    assert not held.started
+    assert "crash isolation" in (await client.reason("suspect")).text
 
 
 def test_sources_detect_change_even_in_unimportable_file(tmp_path, monkeypatch):

@@ -1,13 +1,21 @@
 """The supervisor, with fake processes: when it starts, stops and replaces workers."""
 
 import signal
+import time
 from signal import Signals
 
 import pytest
 
 from raftq.supervisor.policy import ABORT_S, RELEASE_S, START_TIMEOUT_S, StopMode
 from raftq.supervisor.signals import SignalledSupervisor, actions
-from raftq.supervisor.supervisor import DRAINING, STARTUP_WINDOW_S, Supervisor
+from raftq.supervisor.supervisor import (
+    DRAINING,
+    MAX_SET_ASIDE,
+    SET_ASIDE,
+    STARTUP_WINDOW_S,
+    Supervisor,
+)
+from raftq.worker.deadlines import Deadlines, Limit
 from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
@@ -20,6 +28,7 @@ class Scripted:
 
     def __init__(self, pid: int, beat: bytes) -> None:
         self.pid = pid
+        self.deadlines = Deadlines()
         self.beat = beat
         self.code: int | None = None
         self.signals: list[Signals] = []
@@ -289,3 +298,41 @@ def test_restart_failure_in_empty_slot_keeps_other_slots_running() -> None:
     machine.started[-1].code = 2
     machine.pass_s(1)
     assert machine.started[0].signals == []
+
+
+def test_supervisor_keeps_one_worker_claiming_however_many_are_set_aside() -> None:
+    machine = Machine(count=1)
+    for count in range(1, MAX_SET_ASIDE + 2):
+        assert not any(process.signals for process in machine.started)
+        machine.started[-1].beat = SET_ASIDE
+        machine.pass_s(2)
+        assert len(machine.started) == count + 1
+        assert machine.started[-1].deadlines.is_crowded == (count >= MAX_SET_ASIDE)
+    assert [it.signals for it in machine.started] == [[signal.SIGQUIT]] + [[]] * (MAX_SET_ASIDE + 1)
+
+
+@pytest.mark.parametrize(
+    ("loop_timeout_s", "beat", "blamed"),
+    [(2, WORKING, ["loop"]), (2, b"", ["loop"]), (None, b"", ["thread"]), (None, WORKING, []), (60, WORKING, [])],
+)  # fmt: skip
+def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
+    monkeypatch, loop_timeout_s, beat, blamed
+) -> None:
+    machine = Machine()
+    monkeypatch.setattr(time, "monotonic", lambda: machine.now)
+    blocked, other = machine.started
+    blocked.beat = beat
+
+    def block() -> None:
+        if loop_timeout_s is None:
+            machine.pass_s(15)
+        else:
+            blocked.deadlines.call_on_loop(Limit("loop", 1, loop_timeout_s), machine.pass_s, 15)
+
+    blocked.deadlines.call_in_thread(Limit("thread", 1, 1), block)
+    assert bool(blocked.signals) == bool(blamed)
+    assert other.deadlines.take_overruns() == []  # or two runs would overlap
+    blocked.code = -signal.SIGKILL
+    machine.pass_s(1)
+    given = [limit for process in machine.started for limit in process.deadlines.take_overruns()]
+    assert [limit.task_id for limit in given] == blamed

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftq import Worker
     from raftq.supervisor.child import SupervisedWorker
     from raftq.supervisor.signals import SignalledWorker
+    from raftq.worker.deadlines import Deadlines
 
 # Options that need a supervisor.
 SUPERVISOR_OPTIONS: Final = ("processes", "max_jobs", "max_memory_bytes", "reload")
@@ -166,7 +167,7 @@ def command(
     pipe = supervisor_pipe()
     if pipe is None and any(options[option] for option in SUPERVISOR_OPTIONS):
         return _supervise(invocation, options)
-    runner = SignalledWorker() if pipe is None else _start_supervised(pipe, options)
+    runner = SignalledWorker() if pipe is None else _start_supervised(*pipe, options)
     with ExitStack() as stack:
         try:
             worker = _make_worker(invocation, stack, names, shell_command, handler, options)
@@ -229,11 +230,13 @@ def _stderr_logging(invocation: Invocation, *, with_process: bool) -> AbstractCo
     return logging_to_stderr(level, with_process=with_process)
 
 
-def _start_supervised(pipe: int, options: WorkerOptions) -> "SupervisedWorker":
+def _start_supervised(
+    pipe: int, deadlines: "Deadlines", options: WorkerOptions
+) -> "SupervisedWorker":
     from raftq.supervisor.child import SupervisedWorker
 
     supervised = SupervisedWorker(
-        pipe, max_memory_bytes=options["max_memory_bytes"] or 0, reload=options["reload"]
+        pipe, deadlines, max_memory_bytes=options["max_memory_bytes"] or 0, reload=options["reload"]
     )
     supervised.start()
     return supervised

@@ -19,6 +19,7 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
+from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.field_types import WORKFLOW, is_admitted, is_suspended, reason_code_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
@@ -37,6 +38,7 @@ MAX_AWAITED: Final = 100  # how many of the tasks that a task waits for are exam
 # replace a worker, and short enough that operators are alerted within 15 seconds.
 UNSERVED_MS: Final = 12_000
 MAX_CLAIMED_TASKS: Final = 1_000  # how many claimed tasks of a queue are examined
+_ISOLATION: Final = "crash isolation: a task whose leases keep expiring runs alone in its process"
 
 
 async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
@@ -127,7 +129,8 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
         is_workflow = task.kind == WORKFLOW
         do = CODE_MISMATCH_ADVICE if is_workflow else "deploy code that accepts its arguments"
         return Reason(code="other_code", text=text, do=do, until=task.at)
-    return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
+    why = f" ({_ISOLATION})" if task.expired_leases >= SUSPECT_EXPIRED_LEASES else ""
+    return Reason(code="delayed", text=f"it is due in {due_in}{why}", until=task.at)
 
 
 def _has_holder(task: TaskRow) -> bool:
@@ -226,6 +229,8 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
     claims = [(claimed_at(row.id) or now_ms, row.id) for row in rows]
     since, oldest_id = min(claims, default=(now_ms, ""))
     text = _running_text(queue.claimed, name)
+    if any(row.expired_leases >= SUSPECT_EXPIRED_LEASES for row in rows):
+        text += f" ({_ISOLATION})"
     if now_ms - since >= LONG_RUN_MS:
         text = f"{text}, the first for {format_duration(now_ms - since)}"
         do = f"{do}; or see what the first is doing: {command_line('raftq get', oldest_id)}"
