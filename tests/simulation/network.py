@@ -7,12 +7,14 @@ not need the order that a connection gives.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
 from raftq_cluster.backends.raft.transport.api import (
+    SLOW_FRAME_S,
     PeerCallbacks,
     PeerError,
     PeerIdentity,
@@ -42,6 +44,7 @@ class Path:
         self.is_cut = False  # nothing passes, and nobody is told
         self.is_held = False  # frames wait; connections stay
         self.delay_s = (0.0002, 0.0012)
+        self.bytes_per_s = math.inf
         self.loss = 0.0  # of packets, although their connection stays
         self.repeats = 0.0
         self.shuffles = 0.0  # a packet is delivered without regard to the order
@@ -164,8 +167,21 @@ class Fabric:
             self.counts["shuffled"] += 1
             world.after_s(chance.random() * 0.1, arrive)
             return
-        link.free_ns = at_ns = max(at_ns, link.free_ns)
-        world.at(at_ns, arrive)
+        link.free_ns = max(at_ns, link.free_ns)
+        if path.bytes_per_s == math.inf:
+            world.at(link.free_ns, arrive)
+        else:
+            for frame in frames:
+                self._carry_slowly(link, frame)
+
+    def _carry_slowly(self, link: Link, frame: bytes) -> None:
+        """Occupy the link for as long as the frame takes at its bandwidth."""
+        target, began_ns, step_ns = link.target, link.free_ns, round(SLOW_FRAME_S * 1e9)
+        link.free_ns += round(len(frame) / link.path.bytes_per_s * 1e9)
+        deliver = target.process.deliver
+        for at_ns in range(began_ns + step_ns, link.free_ns, step_ns):
+            self.world.at(at_ns, partial(deliver, partial(target.take_part, link)))
+        self.world.at(link.free_ns, partial(deliver, partial(target.take, link, [frame])))
 
     def gone(self, network: "SimNetwork", *, is_silent: bool) -> None:
         """A process is gone: its connections break, at once or when somebody finds out."""
@@ -379,6 +395,11 @@ class SimNetwork:
                 if self.process.is_alive:
                     self.fabric.carry(link, frames)
         self._taken.clear()
+
+    def take_part(self, link: Link) -> None:
+        """More bytes of a frame have come."""
+        if self._accepted.get(link.source.me) is link:
+            self.callbacks.on_slow_frame(link.source.me)
 
     def take(self, link: Link, frames: list[bytes], *, is_late: bool = False) -> None:
         """Frames have come."""

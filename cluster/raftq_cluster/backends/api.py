@@ -169,6 +169,7 @@ class MemberStatus(NamedTuple):
     # The disk space that its tasks take or reserve, and what new tasks may still take; None if unknown or unlimited.
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
+    has_lost_commits: bool = False  # it has stopped, because the leader lacks committed entries
 
 
 class Capacity(NamedTuple):
@@ -193,7 +194,6 @@ class Status:
     term: int
     leader: str  # "" while none is known
     index: int  # the last log index that this node has applied
-    ready: bool  # can serve: a leader is known and this node has caught up with it
     members: tuple[MemberStatus, ...]
     log_format: int = 1  # as applied by this node; selects the ``core.rules`` in force
     comparisons: int = 0  # state comparisons with other members since this node started
@@ -201,7 +201,7 @@ class Status:
     notes: tuple[str, ...] = ()  # like warnings, but less urgent
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
-    outage: str = ""  # why the node cannot use its database; "" if it can, or has none
+    outage: str = ""  # why this node cannot serve (see ``readiness``); "" if it can
     damaged_tasks: tuple[
         str, ...
     ] = ()  # ids of the tasks whose values or logs this node cannot read
@@ -209,6 +209,11 @@ class Status:
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
     capacity: Capacity = Capacity()  # noqa: RUF009 - an immutable tuple; set by ``Service.cluster``
+
+    @property
+    def ready(self) -> bool:
+        """Whether this node can serve."""
+        return not self.outage
 
 
 # --- tasks that are inserted by SQL -----------------------------------------------------------
@@ -481,6 +486,14 @@ class Backend(Protocol):
 
         The listener is called even if the mapping is empty, because the entry may have changed ``next_due_ms``. There
         is only one listener, and it must not raise. None removes it.
+        """
+        ...
+
+    def on_outage(self, listener: Callable[[str], None]) -> None:
+        """Call ``listener`` with the reason when this node can no longer serve, and with "" when it can again.
+
+        Meanwhile the backend fails operations and linearizable reads, including those in progress. Stale reads work.
+        The listener must end whatever else waits at this node. Call this before ``start``.
         """
         ...
 

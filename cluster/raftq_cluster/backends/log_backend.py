@@ -64,6 +64,7 @@ class LogBackend(ABC):
         self._pages = TaskPages()
         self._ready_listener: Callable[[Ready], None] | None = None
         self._event_listener: EventListener | None = None
+        self._outage_listener: Callable[[str], None] = lambda _outage: None
         self._waiting_claims = WaitingClaims()
         self._on_handoff: HandoffListener | None = None
         self._is_tick_scheduled = False
@@ -175,6 +176,9 @@ class LogBackend(ABC):
 
     def on_handoff(self, listener: HandoffListener) -> None:
         self._on_handoff = listener
+
+    def on_outage(self, listener: Callable[[str], None]) -> None:
+        self._outage_listener = listener
 
     def on_events(self, listener: EventListener) -> None:
         self._event_listener = listener

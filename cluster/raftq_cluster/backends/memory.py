@@ -97,7 +97,6 @@ class MemoryBackend(LogBackend):
             term=1,
             leader=self._node_id,
             index=index,
-            ready=True,
             members=(member,),
             log_format=self._machine.rules,
         )

@@ -128,9 +128,20 @@ class Service:
         self.collector.start()
 
     def register_callbacks(self) -> None:
-        """Have the backend report the outcomes of waiting claims, and all events. :meth:`start` calls this."""
+        """Have the backend report the outcomes of waiting claims, events and outages. :meth:`start` calls this."""
         self._backend.on_handoff(self._waiters.on_handoff)
         self._backend.on_events(self._feed)
+        self._backend.on_outage(self._on_outage)
+
+    def _on_outage(self, outage: str) -> None:
+        """End all long polls if this node cannot serve, because it would not see what they wait for."""
+        if outage:
+            _log.warning("this node cannot serve: %s", outage)
+            # The leader may have handed a task to a claim. A retry with the same idempotency key gets that task.
+            self._waiters.end_all(NotDone("outcome_unknown", outage))
+        elif self._feed.outage:
+            _log.info("this node can serve again")
+        self._feed.set_outage(outage)
 
     def drain(self) -> None:
         """Refuse new operations from now on, and end all waiting requests. Idempotent."""
@@ -202,8 +213,9 @@ class Service:
 
         ``sink`` gets one outcome. With ``only_watches``, a new task is not claimed: the outcome is ``waiters.WOKEN``.
         """
-        if self._stopping:
-            sink(self._backend.status().index, [STOPPING])
+        if self._stopping or self._feed.outage:
+            not_done = STOPPING if self._stopping else NotDone("unavailable", self._feed.outage)
+            sink(self._backend.status().index, [not_done])
             return noop_cancel
         refused = self.quotas.waiters.acquire(tenant)
         if refused is not None:

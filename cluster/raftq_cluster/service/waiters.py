@@ -246,13 +246,13 @@ class Waiters:
                     withdraw = op.Withdraw(op.WITHDRAW, waiter.claim.header)
                     self._backend.submit([withdraw], discard_outcomes)
 
-    def end_all(self) -> None:
-        """End every wait as if it had timed out."""
+    def end_all(self, outcome: Outcome = NO_TASKS) -> None:
+        """End every wait with ``outcome``, by default as if it had timed out."""
         waiters: dict[int, _Waiter] = {}
         for waiting in self._by_queue.values():
             waiters.update(waiting)
         for waiter in waiters.values():
-            self._end_wait(waiter)
+            self._end_wait(waiter, outcome)
         self.ticks.schedule()
 
     def give_back(self, claim: op.Claim, outcome: Outcome) -> None:
@@ -332,11 +332,11 @@ class Waiters:
         last = max(self._arrivals.get(name, 0) for name in waiter.claim.queues)
         return last > waiter.last_attempt
 
-    def _end_wait(self, waiter: _Waiter) -> None:
+    def _end_wait(self, waiter: _Waiter, outcome: Outcome = NO_TASKS) -> None:
         """Answer a waiter with no tasks. If its claim is in flight, the outcome of that claim answers it instead."""
         waiter.is_ending = True
         if not waiter.in_flight:
-            self._finish(waiter, self._backend.status().index, NO_TASKS)
+            self._finish(waiter, self._backend.status().index, outcome)
 
     def _finish(self, waiter: _Waiter, index: int, outcome: Outcome) -> None:
         """Remove a waiter and answer it. If it was cancelled, release the tasks in ``outcome`` instead."""

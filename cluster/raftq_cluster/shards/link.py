@@ -86,7 +86,7 @@ class Link:
     # --- the connection ---------------------------------------------------------------------------
 
     async def _keep_connected(self) -> None:
-        """Stay connected to the leader, or else to any node, and poll the shard's status."""
+        """Stay connected to the leader, or else to a node that can serve, and poll the shard's status."""
         while True:
             self._changed.clear()
             if self._name not in self._file.shards:  # it was deleted, and may come back
@@ -94,15 +94,21 @@ class Link:
                 self._status = ShardStatus()
             elif self._current is None or not self._current.is_open:
                 self._current = None
-                known = dict.fromkeys((*self._status.members, *self._file.shards[self._name].nodes))
-                # Try the node that was used last after all others.
-                await self._reconnect(sorted(known, key=self._address.__eq__))
+                await self._reconnect(self._next_addresses())
             elif self._status.leader_address not in ("", self._address, self._stopping_address):
                 await self._reconnect([self._status.leader_address])
+            elif self._status.outage:
+                await self._reconnect(it for it in self._next_addresses() if it != self._address)
             self._send(wire.STATUS, None, self._on_status)
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_S if self._current is None else STATUS_S):
                     await self._changed.wait()
+
+    def _next_addresses(self) -> list[str]:
+        """Return the shard's addresses in round-robin order, so the one that was used last comes last."""
+        known = [*dict.fromkeys((*self._status.members, *self._file.shards[self._name].nodes))]
+        start = known.index(self._address) + 1 if self._address in known else 0
+        return known[start:] + known[:start]
 
     def _disconnect(self) -> None:
         for connection in self._connections:
@@ -144,7 +150,7 @@ class Link:
     def _on_status(self, _index: int, results: Sequence[Any]) -> None:
         if not isinstance(results[0], NotDone):
             leader = self._status.leader_address
-            self._status = ShardStatus(*results[0][:6])  # a later version may add fields
+            self._status = ShardStatus(*results[0][:7])  # a later version may add fields
             self._owners.report(self._name, list(map(PrefixRow._make, self._status.prefixes)))
             if self._status.leader_address != leader:
                 self._stopping_address = ""

@@ -146,6 +146,7 @@ class ShardServer:
             members,
             status.banned,
             self._service.prefixes(),
+            status.outage,
         )
 
     def _submit(

@@ -86,6 +86,7 @@ class ShardStatus(NamedTuple):
     members: tuple[str, ...] = ()  # addresses
     banned: tuple[str, ...] = ()  # node ids
     prefixes: tuple[PrefixRow, ...] = ()
+    outage: str = ""  # why the responding node cannot serve
 
 
 def unpack_operations(segment: bytes) -> list[Any]:

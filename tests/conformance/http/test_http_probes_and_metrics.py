@@ -4,15 +4,10 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from tests.support.in_process.http_node import Answer, Node, Peer, request, samples_of, serving
+from tests.support.in_process.http_node import Answer, Peer, request, samples_of, serving
 
-from raftq_cluster.backends.api import Status
 from raftq_cluster.servers.http import operator_endpoints
 from raftq_cluster.service.refusals import Refusal
-
-
-def not_ready(node: Node, leader: str, backend: str = "raft") -> Status:
-    return replace(node.service.status(), leader=leader, backend=backend, ready=False)
 
 
 @pytest.mark.asyncio
@@ -24,20 +19,12 @@ async def test_probes_report_serving_node_live_and_ready() -> None:
     assert [(answer.status, answer.body) for answer in answers] == [(200, b"ok\n")] * 3
 
 
-@pytest.mark.parametrize(
-    ("leader", "backend", "why"),
-    [
-        ("", "raft", "no leader is known"),
-        ("n2", "raft", "caught up"),
-        ("", "postgres", "it cannot use the database"),
-    ],
-)
 @pytest.mark.asyncio
 async def test_probes_report_non_serving_node_live_but_not_ready(
-    leader: str, backend: str, why: str, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving() as node, node.peer() as peer:
-        status = not_ready(node, leader, backend)
+        status = replace(node.service.status(), outage="no leader")
         monkeypatch.setattr(node.service, "status", lambda: status)
         live = await peer.ask("GET", "/livez")
         ready = await peer.ask("GET", "/readyz")
@@ -46,7 +33,7 @@ async def test_probes_report_non_serving_node_live_but_not_ready(
     assert switched_off.status == 503
     assert (live.status, formed.status) == (200, 200)
     assert (ready.status, ready.code) == (503, "unavailable")
-    assert why in ready.document()["detail"]
+    assert "no leader" in ready.document()["detail"]
 
 
 @pytest.mark.asyncio

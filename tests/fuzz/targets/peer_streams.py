@@ -68,6 +68,9 @@ class Host:
             raise PeerError("poison")
         self.frames.append(frame)
 
+    def on_slow_frame(self, peer: str) -> None:
+        pass
+
     def on_received(self) -> None:
         """Nothing is done with them."""
 

@@ -132,6 +132,25 @@ def slow(context: FaultContext, chance: Random) -> None:
     _worsen(context, chance, node, delay_s=(most / 4, most))
 
 
+def distant(context: FaultContext, chance: Random) -> None:
+    """All machines are far apart, for long enough that the timers adapt."""
+    context.victim(chance)
+    one_way_s, paths = chance.choice((0.04, 0.075, 0.15)), context.cluster.fabric.paths()
+
+    def set_delay(delay_s: tuple[float, float]) -> None:
+        for _, path in paths:
+            path.delay_s = delay_s
+
+    set_delay((one_way_s, 1.1 * one_way_s))
+    context.later(chance.uniform(6.0, 12.0), lambda: set_delay(Path().delay_s))
+
+
+def narrow(context: FaultContext, chance: Random) -> None:
+    """The links of a machine have little bandwidth, relative to the small values of the simulation."""
+    node = context.victim(chance)
+    _worsen(context, chance, node, bytes_per_s=chance.choice((20e3, 100e3, 1e6)))
+
+
 def lossy(context: FaultContext, chance: Random) -> None:
     """Packets are lost, although connections stay."""
     node = context.victim(chance)

@@ -26,6 +26,8 @@ FAULTS: Final[dict[str, tuple[Strike, float]]] = {
     "flap": (network.flap, 1.5),
     "lag": (network.lag, 1.5),
     "slow": (network.slow, 1.0),
+    "distant": (network.distant, 0.5),
+    "narrow": (network.narrow, 1.0),
     "lossy": (network.lossy, 1.0),
     "repeating": (network.repeating, 1.0),
     "shuffling": (network.shuffling, 1.0),
@@ -65,7 +67,7 @@ FAULTS: Final[dict[str, tuple[Strike, float]]] = {
 }
 GROUPS: Final = (
     ("everything", 8, tuple(FAULTS)),
-    ("network", 2, ("isolate", "split", "one_way", "bridge", "hold", "flap", "lag", "slow",
+    ("network", 2, ("isolate", "split", "one_way", "bridge", "hold", "flap", "lag", "slow", "distant", "narrow",
                     "lossy", "repeating", "shuffling", "late", "transfer", "compact")),
     ("power", 2, ("kill", "cut_power", "cut_all_power", "kill_all", "aimed_cut",
                   "cut_while_starting", "slow_disk", "hanging_disk", "outage", "isolate", "hold", "lag", "compact", "transfer")),

@@ -110,6 +110,9 @@ class HeldBackend:
     def stop_waiting(self, number: int) -> None:
         self._memory.stop_waiting(number)
 
+    def on_outage(self, listener: Callable[[str], None]) -> None:
+        self.set_outage = listener
+
     def on_handoff(self, listener: HandoffListener) -> None:
         def told(index: int, number: int, claim: op.Claim, outcome: Outcome) -> None:
             sink = self._held(lambda index, outcomes: listener(index, number, claim, *outcomes))

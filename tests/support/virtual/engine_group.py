@@ -132,6 +132,9 @@ class GroupNode:
         if self.watch is not None:
             self.watch.applied()
 
+    def lost_commits(self, evidence: str) -> None:
+        self.engine.fail(evidence)
+
     def members_changed(self) -> None:
         """A placeholder, because no node dials."""
 

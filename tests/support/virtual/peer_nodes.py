@@ -57,6 +57,9 @@ class Owner:
             raise PeerError("poison")
         self.frames.append((peer, frame))
 
+    def on_slow_frame(self, peer: str) -> None:
+        pass
+
     def on_received(self) -> None:
         self.received += 1
 

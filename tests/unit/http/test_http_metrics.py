@@ -20,7 +20,7 @@ from raftq_cluster.observability.metrics import (
 )
 from raftq_cluster.observability.time_histogram import TimeHistogram
 
-STATUS = Status("c", "n1", "memory", "memory", 1, "n1", 7, ready=True, members=())
+STATUS = Status("c", "n1", "memory", "memory", 1, "n1", 7, members=())
 
 
 def queue(name: str, tasks: int) -> QueueStats:

@@ -284,7 +284,10 @@ async def until_one_leads(group, seconds):
         await group.pass_s(0.005, step_s=0.005)
 
 
-async def test_election_retries_immediately_after_split_vote(three):
+@pytest.mark.parametrize("has_yielded", [False, True])
+async def test_election_retries_immediately_after_split_vote(three, has_yielded):
+    if has_yielded:  # otherwise n3 lets n2 go first
+        three["n3"].engine.consensus.elections._yielded_term = three["n3"].engine.core.term + 1
     await three.kill("n1")
     links = [three.hold("n2", "n3"), three.hold("n3", "n2")]
     for node in three.nodes.values():
@@ -295,7 +298,7 @@ async def test_election_retries_immediately_after_split_vote(three):
         await three.deliver("n3", "n2", 1)
     await three.settle()
     assert [type(m) for m in three.waiting("n2", "n3")] == [VoteRequest]
-    assert [type(m) for m in three.waiting("n3", "n2")] == [VoteRequest]
+    assert [type(m) for m in three.waiting("n3", "n2")] == [VoteRequest] * has_yielded
     for link in links:
         link.is_held = False
     await until_one_leads(three, 0.4)

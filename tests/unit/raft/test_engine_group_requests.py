@@ -145,13 +145,13 @@ async def test_submission_order_survives_leader_change(three):
     assert kinds == ["Modified", "Refused", "Refused", "Refused"]
 
 
-async def test_submit_fails_fast_after_long_election(three):
+async def test_submit_fails_fast_during_an_outage(three):
     await three.kill("n1")
     await three.kill("n3")
     first = three.submit("n2", put("a"))
-    await three.pass_s(3.5)
-    assert first.calls == []  # another leader may yet take it
     await three.pass_s(1.0)
+    assert first.calls == []  # another leader may yet take it
+    three["n2"].engine.set_outage("no leader")
     second = three.submit("n2", put("b"))
     await three.pass_s(0.2)
     assert [told.outcomes[0].code for told in (first, second)] == ["unavailable"] * 2

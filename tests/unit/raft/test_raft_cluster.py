@@ -14,7 +14,7 @@ from raftq_cluster.backends.raft import disk_watch
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.log_entries import Member, config_command
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster
-from raftq_cluster.backends.raft.messages import SnapshotChunk
+from raftq_cluster.backends.raft.messages import AppendEntries, SnapshotChunk
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
@@ -450,12 +450,9 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     leader = await three.some_leader()
     follower = next(node_id for node_id in three.backends if node_id != leader)
     backend, told = three.backends[follower], []
-    backend.on_handoff(lambda _index, _number, _claim, outcome: told.append(outcome))
-    backend.wait(1, take("idle"))
     three.stalled[follower] = []
     await three.do(leader, put("a"))
-    await three.until(lambda: told)
-    assert (told[0].code, backend.status().ready) == ("outcome_unknown", False)
+    await three.until(lambda: "stalled" in backend.status().outage)
     backend.submit([put("b")], lambda _index, outcomes: told.extend(outcomes))
     assert told[-1] == NotDone("unavailable", "the disk of this node is stalled")
     with pytest.raises(BackendError, match="is stalled"):
@@ -464,6 +461,23 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     await three.until(lambda: backend.status().ready)
     await three.do(follower, put("c"))
     assert len(await three.digests()) == 1
+
+
+async def test_node_stops_and_is_critical_if_the_leader_lacks_its_committed_entry(three):
+    leader, follower = await three.some_leader(), three.follower()
+    await three.do(follower, put("a"))
+    core = three.running(follower).engine.core
+    term, rows = core.term + 1, ((core.term + 1, b"\x01"),)
+    append = AppendEntries(term, 1, 0, 0, core.commit_index - 1, core.term, True, rows)
+    three.running(leader).engine.send(follower, append)
+    await three.until(lambda: three.fatal[follower])
+    assert f"lacks entry {append.prev_index + 1}, which" in three.fatal[follower].pop()
+    await three.stop(follower)
+    (problem,) = node_problems(three.backends[leader].status(), 0)
+    assert (problem.severity, problem.node) == ("critical", follower)
+    with pytest.raises(StartError, match=r"diverged\.txt"):
+        await three.start(follower)
+    del three.backends[follower]
 
 
 async def test_leader_stays_if_all_disks_stall(three):

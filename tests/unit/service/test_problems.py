@@ -412,7 +412,7 @@ async def test_problems_blame_database_for_stalled_writes_on_postgresql(
     monkeypatch.setattr(service, "cluster", lambda: status)
     backend.hold_everything = bool(leader)
     (problem,) = (await find_problems(service))[1]
-    cause = "PostgreSQL does not finish a commit" if leader else "cannot use PostgreSQL: read-only"
+    cause = "PostgreSQL does not finish a commit" if leader else "cannot serve: read-only"
     assert cause in problem.what + problem.why
     assert "check the database" in problem.do
     backend.hold_everything = False

@@ -7,9 +7,11 @@ import pytest
 from tests.support.in_process.waiting_node import LONG_MS, UNAVAILABLE, WaitingNode
 from tests.support.state_machine.task_table import claim, configure, modify
 
+from raftq.wire.events import EventsRequest
 from raftq_cluster.backends.api import MemberStatus, WorkerStatus
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workers import ENDED_MS, MAX_NAMES, QUIET_MS
 
 pytestmark = pytest.mark.asyncio
@@ -486,3 +488,25 @@ async def test_handoff_releases_task_of_withdrawn_claim(handing):
     handing.backend.tell()
     assert waiter.ids == []
     assert await handing.held_by("gone") == []
+
+
+@pytest.mark.parametrize("limit", [0, 1])
+async def test_outage_ends_waiting_claims_and_refuses_new_ones(node, limit):
+    waiting = asyncio.create_task(node.service.wait_claim(claim("/a", limit=limit), LONG_MS))
+    await asyncio.sleep(0)
+    node.backend.set_outage("cut off")
+    _, refused = await node.service.wait_claim(claim("/a", limit=limit), LONG_MS)
+    assert ((await waiting)[1].code, refused.code) == ("outcome_unknown", "unavailable")
+    node.backend.set_outage("")
+    node.insert("x")
+    assert node.wait("/a").ids == ["x"]
+
+
+async def test_outage_wakes_watches_and_ends_event_readers(node):
+    change = node.service.next_change("x")
+    reading = asyncio.create_task(node.service.events().read(EventsRequest(wait_ms=LONG_MS)))
+    await asyncio.sleep(0)
+    node.backend.set_outage("cut off")
+    assert await change is False  # so its next read is linearizable
+    with pytest.raises(Refusal, match="cut off"):
+        await reading

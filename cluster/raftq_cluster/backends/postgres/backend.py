@@ -14,7 +14,7 @@ What may go wrong, and why nothing is lost or duplicated:
 - *The log has lost entries that this node has applied* (a standby took over), *or was trimmed while the node lagged.*
   Each call names the node's last entry. If the log does not have that entry, the node reloads the snapshot.
 - *An old primary comes back.* The node refuses it, because each change of the server begins a higher epoch.
-- *The database does not respond for some seconds.* A batch that was sent may still commit, so its callers get
+- *The database does not respond in time (``readiness``).* A batch that was sent may still commit, so its callers get
   ``outcome_unknown``. All other callers get ``unavailable``.
 """
 
@@ -23,7 +23,7 @@ import shlex
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final
 from uuid import uuid4
 
@@ -66,6 +66,7 @@ from raftq_cluster.backends.postgres.log_connection import (
 )
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
 from raftq_cluster.backends.postgres.notifications import InsertLimits, Peers
+from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
@@ -74,12 +75,15 @@ from raftq_cluster.core.queries import Time
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
 
-REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not respond
+REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a slow database
+# A readiness probe may take this many times as long as the last commit in addition: it waits for one commit, and shares
+# the next. So a database that is slow for all nodes does not cause a lasting outage.
+ALLOWANCE_COMMITS: Final = 2
 # The time that a purge gives the other nodes to read the last entries. After it, they must reload the snapshot.
 PURGE_DELAY_S: Final = 5.0
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
-_OUTAGE_RETRY_DELAY_S: Final = 0.5  # the same after callers have timed out
+_OUTAGE_RETRY_DELAY_S: Final = 0.5  # the same during an outage
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
 _NOT_RUNNING: Final = "the node is not running"
 _EXPORT_INCOMPLETE: Final = (
@@ -136,14 +140,17 @@ class PostgresBackend(LogBackend):
         self._waiting: deque[Proposal] = deque()  # submitted, but not in a batch yet
         self._batch: Batch | None = None  # kept until it is applied or its callers have given up
         self._readers: list[asyncio.Future[bool]] = []  # reads that wait for the next round trip
+        self._client_readers: set[asyncio.Future[bool]] = set()  # those that an outage fails
         self._has_work = asyncio.Event()
 
         # Whether the node can serve.
         self._tasks: list[asyncio.Task[None]] = []  # the background loops; ``_run`` is the first
         self._is_running = False  # from ``start`` until ``stop`` or a fatal error
         self._has_failed = False  # there was a fatal error
-        self._is_connected = False  # the last round trip has succeeded
-        self._is_unreachable = False  # the database has timed out, so new requests fail at once
+        self._commit_s = 0.0  # how long the last append took
+        self._readiness = Readiness(
+            self._add_reader, self._allowance_s, self._outage_detail, self._on_outage
+        )
         self._last_failure = ""  # why the last round trip failed; "" if it succeeded
 
     async def start(self) -> None:
@@ -153,24 +160,26 @@ class PostgresBackend(LogBackend):
             await self._reload_snapshot()
             while not await self._step():
                 pass
+            self._is_running = True
         except (UnusableLogError, PoisonEntryError) as error:
             raise StartError(self._fatal_message(error)) from error
         except FAILURES as error:
             raise StartError(f"the database refuses this node: {error_message(error)}") from error
         finally:
-            if not self._is_connected:
+            if not self._is_running:
                 self._connection.close()
-        self._is_running = True
         loops = (self._run(), self._enforce_timeouts(), self._peers.run())
         self._tasks = [asyncio.create_task(self._run_or_fail_node(loop)) for loop in loops]
         # Append an entry now, so that the leases get their grace period before any client is served.
         self.submit([Tick()], discard_outcomes)
+        self._readiness.start(is_ready=True)
 
     async def stop(self) -> None:
         """Finish the submitted operations and close everything. Idempotent."""
         if not self._tasks:
             return
         self._is_running = False
+        self._readiness.stop()
         self._has_work.set()
         (running, *others), self._tasks = self._tasks, []
         await asyncio.wait([running])  # ends when every caller has an outcome or has timed out
@@ -187,7 +196,7 @@ class PostgresBackend(LogBackend):
             await loop
         except Exception as error:  # noqa: BLE001 - after any error the state may be inconsistent
             reason = self._fatal_message(error)
-            self._is_running = self._is_connected = False
+            self._is_running = False
             self._has_failed = True
             self._fail_overdue(float("inf"))
             if self._on_fatal is not None:
@@ -211,7 +220,7 @@ class PostgresBackend(LogBackend):
         index = self._machine.index
         if not self._is_running:
             proposal.fail(index, UNAVAILABLE, _NOT_RUNNING)
-        elif self._is_unreachable:
+        elif self._readiness.outage:
             proposal.fail(index, UNAVAILABLE, self._outage_detail())
         elif not operations:
             proposal.report(index, ())
@@ -222,7 +231,7 @@ class PostgresBackend(LogBackend):
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         if not self._is_running:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
-        if not stale and (self._is_unreachable or not await self._wait_until_fresh()):
+        if not stale and (self._readiness.outage or not await self._wait_until_fresh()):
             raise BackendError(UNAVAILABLE, self._outage_detail())
         answer = await super().read(query, stale=stale)
         if self._has_failed:  # a poison entry may have half changed the state between two steps
@@ -235,13 +244,33 @@ class PostgresBackend(LogBackend):
 
     async def _wait_until_fresh(self) -> bool:
         """Wait until all entries that are in the log now are applied. Return False if the database does not respond."""
+        future = self._add_reader()
+        self._client_readers.add(future)
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                return await future
+        except TimeoutError:
+            return False
+        finally:
+            self._client_readers.remove(future)
+
+    def _add_reader(self) -> asyncio.Future[bool]:
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._readers.append(future)
         self._has_work.set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                return await future
-        return False
+        return future
+
+    def _allowance_s(self) -> float:
+        # A commit that outlasted its callers was an outage, which says nothing about the next one.
+        return ALLOWANCE_COMMITS * self._commit_s if self._commit_s < REQUEST_TIMEOUT_S else 0.0
+
+    def _on_outage(self, outage: str) -> None:
+        if outage:
+            self._fail_overdue(float("inf"))
+            for future in self._client_readers:
+                if not future.done():
+                    future.set_result(False)
+        self._outage_listener(outage)
 
     def _outage_detail(self) -> str:
         """Return the error message for a caller that the database has not served."""
@@ -252,21 +281,15 @@ class PostgresBackend(LogBackend):
         """Periodically fail the operations that have waited longer than ``REQUEST_TIMEOUT_S``."""
         while True:
             await asyncio.sleep(_TIMEOUT_CHECK_S)
-            if self._fail_overdue(asyncio.get_running_loop().time() - REQUEST_TIMEOUT_S):
-                # A database that is connected but slow still gets new requests.
-                self._is_unreachable = not self._is_connected
+            self._fail_overdue(asyncio.get_running_loop().time() - REQUEST_TIMEOUT_S)
 
-    def _fail_overdue(self, before_s: float) -> bool:
-        """Fail the operations that were submitted before ``before_s``. Return whether there were any."""
+    def _fail_overdue(self, before_s: float) -> None:
+        """Fail the operations that were submitted before ``before_s``."""
         index, batch = self._position.log_index, self._batch
-        has_failed_any = False
         if batch is not None and not batch.has_failed and batch.proposals[0].submitted_s < before_s:
             batch.fail_proposals(index, self._outage_detail())
-            has_failed_any = True
         while self._waiting and self._waiting[0].submitted_s < before_s:
             self._waiting.popleft().fail(index, UNAVAILABLE, self._outage_detail())
-            has_failed_any = True
-        return has_failed_any
 
     async def export(
         self, *, stale: bool = False, prefix: str = ""
@@ -322,12 +345,11 @@ class PostgresBackend(LogBackend):
             try:
                 await self._step()
             except (*FAILURES, StartError) as error:
-                self._is_connected = False
                 reason = error_message(error)
                 if reason != self._last_failure:  # log each failure only once
                     self._last_failure = reason
                     _log.warning("the node cannot use the database", reason=reason)
-                delay_s = _OUTAGE_RETRY_DELAY_S if self._is_unreachable else _RETRY_DELAY_S
+                delay_s = _OUTAGE_RETRY_DELAY_S if self._readiness.outage else _RETRY_DELAY_S
                 await asyncio.sleep(delay_s)
         self._wake_readers(len(self._readers), is_fresh=False)
 
@@ -344,7 +366,7 @@ class PostgresBackend(LogBackend):
         except NotInLogError:
             await self._reload_snapshot()
             return False
-        self._is_connected, self._is_unreachable, self._last_failure = True, False, ""
+        self._last_failure = ""
         return is_caught_up
 
     async def _exchange_entries(self) -> bool:
@@ -435,12 +457,14 @@ class PostgresBackend(LogBackend):
         was_sent = batch.sent_after is not None
         if not was_sent:
             batch.sent_after = self._position.log_index
+        began_s = time.monotonic()
         try:
             rows = await self._connection.append(self._position, batch, portion, inbox_seen)
         except NotInLogError:
             if not was_sent:
                 batch.sent_after = None  # it certainly is not in the log
             raise
+        self._commit_s = time.monotonic() - began_s
         self._peers.note_appended()
         is_logged = any(row.id == batch.id for row in rows)
         if not is_logged and not was_sent and not log_connection.is_full_reply(rows):
@@ -521,7 +545,6 @@ class PostgresBackend(LogBackend):
 
     async def _reload_snapshot(self) -> None:
         """Load the latest snapshot: at startup, and when the log no longer has this node's last entry."""
-        self._is_connected = False
         await self._snapshots.stop()
         machine, position = await snapshots.load(self._database, self._connection.epoch)
         old_position, batch, old_machine = self._position, self._batch, self._machine
@@ -572,20 +595,19 @@ class PostgresBackend(LogBackend):
 
     def status(self) -> Status:
         """Return the status, with the other nodes as of a second ago. Every node reports itself as the leader."""
-        index, is_ready = self._position.log_index, self._is_running and self._is_connected
+        outage = self._readiness.outage if self._is_running else _NOT_RUNNING
         return Status(
             cluster_id=self._store.cluster_id,
             node=self._node_id,
             backend="postgres",
             durability=self._store.durability,
             term=1,  # there are no elections
-            leader=self._node_id if is_ready else "",
-            index=index,
-            ready=is_ready,
+            leader="" if outage else self._node_id,
+            index=self._position.log_index,
             members=self._peers.members(),
             log_format=self._machine.rules,
             warnings=tuple(self._peers.inbox_warnings()),
-            outage="" if is_ready else self._last_failure,
+            outage=outage,
         )
 
     async def change_members(self, change: MemberChange) -> None:

@@ -64,7 +64,7 @@ _MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW})
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_STARTED: Final = Status(
     cluster_id="", node="", backend="raft", durability=DURABILITY,
-    term=0, leader="", index=0, ready=False, members=(),
+    term=0, leader="", index=0, members=(), outage=_NOT_RUNNING,
 )  # fmt: skip
 
 
@@ -96,6 +96,7 @@ class RaftBackend:
         self._environment = environment or NodeEnvironment()
         self._ready_listener: Callable[[Ready], None] | None = None
         self._handoff_listener: HandoffListener | None = None
+        self._outage_listener: Callable[[str], None] = lambda _outage: None
         self._pages = TaskPages()
         self._node: RaftNode | None = None
         self._loader: ValueLoader | None = None  # set before ``_node``
@@ -109,6 +110,8 @@ class RaftBackend:
         self._node.applier.on_ready(self._ready_listener)
         if self._handoff_listener is not None:
             self._node.engine.claims.on_handoff = self._handoff_listener
+        self._node.on_outage = self._outage_listener
+        self._outage_listener(self._node.engine.outage)
 
     def _set_loader(self, loader: ValueLoader) -> None:
         self._loader = loader
@@ -211,7 +214,7 @@ class RaftBackend:
         if node is None:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         if not stale:
-            wait_s = READ_WAIT_S + node.engine.disk_allowance_s
+            wait_s = READ_WAIT_S + node.engine.allowance_s
             try:
                 async with asyncio.timeout(wait_s):
                     await self._catch_up(node)
@@ -275,6 +278,9 @@ class RaftBackend:
         if self._node is not None:
             self._node.applier.on_ready(listener)
 
+    def on_outage(self, listener: Callable[[str], None]) -> None:
+        self._outage_listener = listener
+
     def on_events(self, listener: EventListener) -> None:
         """Set the listener for the events of all entries after the initial snapshot. Call this before ``start``."""
         self._environment = replace(self._environment, events=listener)
@@ -310,7 +316,7 @@ class RaftBackend:
             term=consensus.term,
             leader=consensus.leader,
             index=node.applier.index,
-            ready=node.engine.is_serving,
+            outage=node.engine.outage,
             members=tuple(members),
             log_format=node.engine.applied_format,
             comparisons=node.hash_check.comparisons,

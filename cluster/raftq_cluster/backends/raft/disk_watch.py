@@ -3,10 +3,7 @@
 Raft does not notice a stalled disk, because heartbeats never touch the disk: the leader looks healthy to the other
 nodes although it commits nothing.
 
-A follower applies only entries that are on its own disk. If that disk stalls or is full, the follower rejects requests,
-so that its clients fail over; otherwise its workers would wait for tasks that it never sees.
-
-Both remedies help only if other disks are faster. If all disks are slow, for example on throttled shared storage, they
+A transfer helps only if other disks are faster. If all disks are slow, for example on throttled shared storage, it
 would turn slow writes into an outage. So the members report how long their syncs take, and a node acts only if its disk
 is an outlier: much slower than those of a majority. If the majority is slow, the node extends its timeouts instead.
 """
@@ -25,8 +22,6 @@ from raftq_cluster.backends.raft.storage.store import DurableLog
 SLOW_SYNC_S: Final = 0.25
 # A disk is stalled if a sync runs longer than this, and ``OUTLIER_FACTOR`` times as long as the majority's last ones.
 SYNC_STALL_S: Final = 0.5
-# A follower rejects requests only if a sync takes longer than this.
-REJECT_CLIENTS_S: Final = 3 * SYNC_STALL_S
 # A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
 # a factor of up to three, because a sync covers up to three files.
 OUTLIER_FACTOR: Final = 4
@@ -55,7 +50,6 @@ class DiskWatch:
         self._engine = engine
         self._statuses = statuses
         self._is_eligible = is_eligible
-        self._was_sync_long = False  # at the previous tick
         self.is_stuck = False  # it applies no more entries, because its disk is full
         self.slow_sync_ms = 0  # the majority's sync time while the disks are slow, otherwise 0
         disk.on_synced = self._on_synced
@@ -79,7 +73,7 @@ class DiskWatch:
         self._statuses.sync_times = SyncTimes(int(last_s * 1_000), int(running_s * 1_000))
 
     def tick(self, *, lacks_snapshot: bool, is_started: bool) -> None:
-        """Check the disk and act on its state. A node that has not started yet has no clients to reject.
+        """Check the disk and act on its state.
 
         ``lacks_snapshot``: this node needs a snapshot for which it has no space.
         """
@@ -92,19 +86,9 @@ class DiskWatch:
         self._report_stall(sync_s, majority_s)
         is_long = sync_s > SYNC_STALL_S
         is_outlier = sync_s > OUTLIER_FACTOR * self._statuses.majority_sync_s(with_running=True)
-        # Require two checks in a row, because a single slow sync may only mean that the process was paused.
-        is_persistent = self._was_sync_long and sync_s > REJECT_CLIENTS_S
-        self._was_sync_long = is_long
-        has_clients = is_started and self._is_follower()
-        was_stuck = self.is_stuck
-        self.is_stuck = has_clients and (lacks_snapshot or self._engine.consensus.lacks_disk_space)
-        if has_clients and is_persistent and is_outlier:
-            self._engine.on_disk_stall("the disk of this node is stalled")
-        elif self.is_stuck:
-            self._engine.on_disk_stall("the disk of this node is full")
-        elif was_stuck:
-            self._engine.on_disk_recovered()
-        # One check is enough here, because a needless transfer to a fast disk is cheap.
+        lacks_space = lacks_snapshot or self._engine.consensus.lacks_disk_space
+        self.is_stuck = is_started and self._is_follower() and lacks_space
+        # One check is enough, because a needless transfer to a fast disk is cheap.
         if self._statuses.is_full or (is_long and is_outlier):
             self._transfer_leadership(is_stalled=is_long)
 

@@ -24,6 +24,7 @@ from raftq_cluster.backends.raft import pacing
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.leader_transfer import LeaderTransfer
+from raftq_cluster.backends.raft.consensus.log_matching import LostCommitsError
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.replication import SnapshotTransfer
 from raftq_cluster.backends.raft.engine_api import (
@@ -55,6 +56,9 @@ APPLY_S: Final = 0.002  # time for applying entries in one round, before other c
 # entry with which each term begins, a ``NOOP``. The state machine treats that as an outage (``tables/lease_grace``).
 # A leader whose process was frozen does the same.
 STALL_S: Final = 1.0
+# A failover takes this many round trips: two for the longer election timeout, and one each for the pre-vote, the vote,
+# the new leader's first entry, forwarding a request, and committing it.
+ALLOWANCE_ROUND_TRIPS: Final = 7
 
 
 class Engine:
@@ -89,11 +93,10 @@ class Engine:
         self._is_apply_paused = False
         self._is_disk_full = False  # only so that the error is logged once
         self._blocked_since_s: float | None = None  # since when proposals wait for a commit
-        # Added to the timeouts of proposals, reads and transfers. ``DiskWatch`` raises it while the disks are slow.
-        self.disk_allowance_s = 0
+        self.disk_allowance_s = 0  # ``DiskWatch`` raises it while the disks are slow
 
         # Three reasons to fail new proposals.
-        self._disk_stall_reason = ""  # set by ``on_disk_stall``; "" while the disk works
+        self._outage = ""  # see ``set_outage``
         self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
         self._stop_reason = ""  # why the engine has stopped; "" while it runs
 
@@ -127,7 +130,7 @@ class Engine:
     def submit(self, proposal: Proposal) -> None:
         """Queue a proposal. If the engine cannot accept it, its sink is called with ``unavailable``."""
         reason = self._stop_reason or ("the node is stopping" if self._drained is not None else "")
-        if self._forwarding.submit(proposal, reason or self._disk_stall_reason):
+        if self._forwarding.submit(proposal, reason or self._outage):
             self._wake()
 
     @property
@@ -135,21 +138,27 @@ class Engine:
         """The size of the submitted proposals that are not applied yet."""
         return self._forwarding.pending_bytes
 
-    def on_disk_stall(self, reason: str) -> None:
-        """Fail waiting and new requests until the next sync completes, so that clients try another node."""
-        self._disk_stall_reason = reason
-        self._forwarding.stop(reason)  # this only fails what is pending, and needs no restart
-        self.consensus.reads.fail(StoppedError(reason))
-        self.claims.fail_all(reason)  # the node stays up, so they would keep waiting here
+    @property
+    def allowance_s(self) -> int:
+        """What slow disks and slow links add to the timeouts of proposals, reads and transfers."""
+        return self.disk_allowance_s + round(ALLOWANCE_ROUND_TRIPS * self.core.round_trip_s)
 
-    def on_disk_recovered(self) -> None:
-        """Accept requests again after ``on_disk_stall``, although no sync has completed."""
-        self._disk_stall_reason = ""
+    @property
+    def outage(self) -> str:
+        """Why the engine fails all requests; "" if it does not."""
+        return self._stop_reason or self._outage
+
+    def set_outage(self, reason: str) -> None:
+        """Fail waiting and new requests with ``reason``, so that clients try another node. "" ends that."""
+        self._outage = reason
+        if reason:
+            self.consensus.reads.fail(StoppedError(reason))
+            self._wake()  # the round fails the proposals
 
     @property
     def is_serving(self) -> bool:
         """Whether a leader is known and this node has applied an entry of the leader's term."""
-        if self._stop_reason or self._disk_stall_reason:
+        if self._stop_reason:
             return False
         if self.consensus.is_leader:
             return self.core.last_applied >= self.core.noop_index  # the first entry of its term
@@ -173,15 +182,15 @@ class Engine:
     async def read_barrier(self) -> None:
         """Wait until everything that was committed before the call is applied here.
 
-        Raises ``StoppedError`` if the engine has stopped, or its disk is stalled.
+        Raises ``StoppedError`` if the engine has stopped, or has an outage.
         """
         if not self.can_read_locally:
             await self.confirm()
 
-    def confirm(self) -> asyncio.Future[None]:
+    def confirm(self, *, despite_outage: bool = False) -> asyncio.Future[None]:
         """Return a future that completes when this node has applied all entries that are committed now."""
         done: asyncio.Future[None] = self._loop.create_future()
-        if reason := self._stop_reason or self._disk_stall_reason:
+        if reason := self._stop_reason if despite_outage else self.outage:
             done.set_exception(StoppedError(reason))
         else:
             self.consensus.reads.add(done)
@@ -355,7 +364,6 @@ class Engine:
 
     def _on_synced(self, error: Exception | None) -> None:
         self._is_syncing = False
-        self._disk_stall_reason = ""
         if error is not None:
             self.fail(str(error))
         self._guard(self._after_sync)
@@ -384,7 +392,7 @@ class Engine:
         if has_applied:
             self._group_commit.note_responded()  # only now, because it counts the queued proposals
         if self.transfer.transferee:
-            self.transfer.advance(self.disk_allowance_s)  # this can end the transfer
+            self.transfer.advance(self.allowance_s)  # this can end the transfer
         if self.consensus.leading_term and not self.transfer.transferee:
             self._append_queued()  # step 2
         self._forwarding.send_round()  # step 3
@@ -412,7 +420,7 @@ class Engine:
             self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
         self.consensus.reads.release(self.core.last_applied)
-        self._forwarding.expire(self.disk_allowance_s)
+        self._forwarding.expire(self.allowance_s, self._outage)
         self._check_drained()
         self._set_timer()
 
@@ -524,6 +532,8 @@ class Engine:
             step(*arguments)
         except PeerError:
             raise  # the peer's fault: the network closes the connection
+        except LostCommitsError as error:
+            self._callbacks.lost_commits(str(error))
         except (StorageError, FormatTooNewError) as error:
             self.fail(str(error))
         except Exception as error:  # noqa: BLE001 - continuing after any error could lose writes

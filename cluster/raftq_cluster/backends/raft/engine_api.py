@@ -49,6 +49,10 @@ class EngineCallbacks(Protocol):
         """The current member list has changed."""
         ...
 
+    def lost_commits(self, evidence: str) -> None:
+        """The leader lacks entries that this node has committed. The node must call ``Engine.fail``."""
+        ...
+
     def failed(self, reason: str) -> None:
         """The node must stop. Called once, after all waiting callers have their outcomes."""
         ...

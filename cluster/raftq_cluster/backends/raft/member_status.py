@@ -70,6 +70,7 @@ class PeerStatus(NamedTuple):
     unreachable: Sequence[str] = ()
     warnings: Sequence[str] = ()
     storage: StorageUse = StorageUse()
+    has_lost_commits: bool = False
 
 
 _NO_REPORT: Final = PeerStatus(
@@ -110,7 +111,7 @@ class MemberStatuses:
         self._http = self._text = ""
         self._workers: WorkersOf = list  # returns no workers
         self._warnings: WarningsOf = list
-        self.is_full = self.disk_stalled = False
+        self.is_full = self.disk_stalled = self.has_lost_commits = False
         self.storage = StorageUse()
         self.sync_times = SyncTimes()
         # What this node knows about the members, by id.
@@ -160,6 +161,7 @@ class MemberStatuses:
                 "reads": self._engine.max_log_format,  # read as ``max_format``
                 "full": self.is_full,
                 "disk_stalled": self.disk_stalled,
+                "lost_commits": self.has_lost_commits,
                 "workers": self._workers(),
                 "sync_ms": list(self.sync_times),
                 "storage": list(self.storage),
@@ -214,6 +216,7 @@ class MemberStatuses:
             max_format=max_format if isinstance(max_format, int) else FIRST,
             is_full=fields.get("full") is True,
             disk_stalled=fields.get("disk_stalled") is True,
+            has_lost_commits=fields.get("lost_commits") is True,
             at_s=self._monotonic(),
             workers=_field(fields, "workers", tuple[WorkerStatus, ...], ()),
             up_ms=up_ms if isinstance(up_ms, int) else None,
@@ -295,6 +298,7 @@ class MemberStatuses:
             is_full=report.is_full,
             disk_stalled=report.disk_stalled,
             disk_ms=disk_ms,
+            has_lost_commits=report.has_lost_commits,
             is_voter=member.voter,
             leader=report.leader,
             unreachable=report.unreachable,

@@ -19,6 +19,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     Divergence,
     divergence_message,
     divergence_report,
+    lost_commits_report,
 )
 from raftq_cluster.backends.raft.checks.hash_check import HashCheck
 from raftq_cluster.backends.raft.checks.peer_positions import rollback_report
@@ -56,10 +57,7 @@ from raftq_cluster.backends.raft.snapshots.purge import Purger
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
 from raftq_cluster.backends.raft.status_log import StatusLog
-from raftq_cluster.backends.raft.storage.data_dir import (
-    DIVERGED_REPORT_NAME,
-    OLDER_COPY_REPORT_NAME,
-)
+from raftq_cluster.backends.raft.storage.data_dir import OLDER_COPY_REPORT_NAME
 from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageError
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
@@ -68,6 +66,7 @@ from raftq_cluster.backends.raft.values.loading import ValueLoader
 from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
 from raftq_cluster.backends.raft.values.references import Reference
 from raftq_cluster.backends.raft.values.spiller import Spiller
+from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
@@ -82,6 +81,10 @@ DRAIN_S: Final = 10.0
 TICK_S: Final = 1.0  # interval of the periodic checks and status reports
 # How long the leader keeps log entries for a silent peer. This is longer than the restart of a node takes.
 LAGGING_S: Final = 60.0
+# A node that hears from its leader gets this much longer for a readiness probe, because it is probably only busy.
+BUSY_ALLOWANCE_S: Final = 0.5
+# How often a node that has found lost commits reports that before it stops. Its peers may have to reconnect first.
+LAST_REPORTS: Final = 3
 
 
 class RaftNode:
@@ -103,6 +106,7 @@ class RaftNode:
     disk_watch: DiskWatch
     _disk_space: DiskSpace
     _status_log: StatusLog
+    _readiness: Readiness
     # ``_set_up_membership``: change the members, and find them.
     membership: MembershipChanges
     _join_handler: JoinHandler
@@ -126,6 +130,7 @@ class RaftNode:
         self._network = env.network
         self._peer_handler = peer_handler
         self._on_fatal = on_fatal
+        self.on_outage: Callable[[str], None] = lambda _outage: None
         self._in_thread = env.in_thread
         self._monotonic = env.monotonic
         self._is_started = False  # true once ``open`` has finished waiting for a leader
@@ -244,6 +249,12 @@ class RaftNode:
             me, engine, applier, self.values, env.monotonic, self._on_diverged
         )
         self._status_log = StatusLog(env.monotonic)
+        self._readiness = Readiness(
+            lambda: engine.confirm(despite_outage=True),
+            lambda: engine.allowance_s + BUSY_ALLOWANCE_S * engine.consensus.is_leader_alive(),
+            self._explain_outage,
+            self._set_outage,
+        )
 
     def _set_up_membership(self, env: NodeEnvironment) -> None:
         node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
@@ -341,6 +352,9 @@ class RaftNode:
             raise StartError(self._fatal_message(str(error))) from error
         except TimeoutError:
             _log.warning("no leader is known yet; the node keeps looking for one")
+            self._readiness.start(is_ready=False)
+        else:
+            self._readiness.start(is_ready=True)
         self._check_disk_space()  # the entries that were just replayed no longer count as growth
         self._compactor.is_replaying = False
         self._is_started = True
@@ -351,6 +365,11 @@ class RaftNode:
         self.engine.stop("the node has stopped" if is_drained else "the node had to stop")
         if self._timer is not None:
             self._timer.cancel()
+        self._readiness.stop()
+        for _ in range(LAST_REPORTS if self.statuses.has_lost_commits else 0):
+            self.statuses.tick()
+            self._network.flush()
+            await asyncio.sleep(TICK_S)
         self._discovery.close()
         self.membership.close()
         self.rpc.close()
@@ -366,6 +385,21 @@ class RaftNode:
         self._runner.close()
         await self._in_thread(self._files.store.close)
         self._files.data_dir.close()
+
+    # --- readiness -----------------------------------------------------------------------------
+
+    def _explain_outage(self) -> str:
+        if not self.engine.consensus.is_leader_alive():
+            return "the cluster has no leader, or this node cannot reach it"
+        if self.statuses.disk_stalled:
+            return "the disk of this node is stalled"
+        if self.disk_watch.is_stuck:
+            return "the disk of this node is full"
+        return "this node has not caught up with the cluster"
+
+    def _set_outage(self, outage: str) -> None:
+        self.engine.set_outage(outage)
+        self.on_outage(outage)
 
     # --- for the engine (EngineCallbacks) ------------------------------------------------------
 
@@ -573,14 +607,22 @@ class RaftNode:
         """Stop this diverged node and mark its directory unusable. Blocks, so that no request is served meanwhile."""
         identity = self.identity
         self._network.flush()  # send buffered messages now, because the engine is about to stop
-        report = f"{self._files.data_dir.path / DIVERGED_REPORT_NAME}"
+        report = divergence_report(identity.node_id, identity.cluster_id, divergence)
+        path = self._mark_diverged(report)
+        self.engine.fail(divergence_message(identity.node_id, divergence, path))
+
+    def lost_commits(self, evidence: str) -> None:
+        """Stop, so that the leader cannot overwrite what may be the last copy of acknowledged writes. Blocks."""
+        self.statuses.has_lost_commits = True
+        path = self._mark_diverged(lost_commits_report(self.identity.node_id, evidence))
+        self.engine.fail(f"{evidence}: the node stops, and {path} says what to do")
+
+    def _mark_diverged(self, report: str) -> str:
+        """Write the report that makes the directory unusable, and return where the operator finds advice."""
         try:
-            self._files.data_dir.mark_unusable(
-                divergence_report(identity.node_id, identity.cluster_id, divergence)
-            )
+            return str(self._files.data_dir.mark_unusable(report))
         except StorageError as error:
-            report = f"no report could be written ({error}); docs/operations.md"
-        self.engine.fail(divergence_message(identity.node_id, divergence, report))
+            return f"no report could be written ({error}); docs/operations.md"
 
     def _mark_rolled_back(self, reason: str) -> None:
         """Mark the directory as an old copy, because the peers that noticed may be gone at the next start. Blocks."""

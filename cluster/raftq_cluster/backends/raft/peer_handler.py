@@ -53,6 +53,10 @@ class PeerHandler:
         if self.engine is not None:
             self.engine.on_received()
 
+    def on_slow_frame(self, peer: str) -> None:
+        if self.engine is not None:
+            self.engine.consensus.on_slow_frame(peer)
+
     def on_up(self, peer: str) -> None:
         if self.engine is not None:
             self.engine.on_up(peer)

@@ -1,8 +1,8 @@
 """Endpoints for operators and tools: health checks, metrics, the client's permissions, the OpenAPI document, backups.
 
-``/livez`` returns 200 as long as the process runs. ``/readyz`` does so if there is a leader and this node has caught
-up. While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests. Source: the probes of
-Kubernetes and rqlite.
+``/livez`` returns 200 as long as the process runs. ``/readyz`` does so if this node can serve
+(``backends/readiness``). While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests.
+Source: the probes of Kubernetes and rqlite.
 """
 
 import asyncio
@@ -56,13 +56,7 @@ async def readyz(
     if context.limits.is_draining:
         raise Refusal("unavailable", "the node is stopping", index=status.index)
     if not status.ready and "noleader" not in flags:
-        if status.leader:
-            why = "it has not caught up with the leader"
-        elif status.backend == "postgres":
-            why = "it cannot use the database"
-        else:
-            why = "no leader is known"
-        raise Refusal("unavailable", f"the node is not ready: {why}", index=status.index)
+        raise Refusal("unavailable", f"the node is not ready: {status.outage}", index=status.index)
     return context.responses.raw(b"ok\n", _TEXT, index=status.index)
 
 

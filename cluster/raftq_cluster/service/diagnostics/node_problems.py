@@ -106,7 +106,7 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
         yield Problem(
             kind="no_leader",
             severity="critical",
-            what=f"{status.node} cannot use PostgreSQL: {status.outage or 'it is reloading the snapshot'}",
+            what=f"{status.node} cannot serve: {status.outage}",
             why="Requests to this node fail until that is resolved.",
             do=f"check the database and the log of {status.node}",
             node=status.node,
@@ -125,7 +125,16 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
 
 def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     for member in status.members:
-        if member.role == "lost":
+        if member.has_lost_commits:
+            yield Problem(
+                kind="node_lost",
+                severity="critical",
+                what=f"Acknowledged writes are lost: {member.id} has committed entries that the leader lacks",
+                why=f"The disk of another node has lost synced writes. {member.id} has stopped to keep its copy.",
+                do=f"read diverged.txt in the data directory of {member.id}",
+                node=member.id,
+            )
+        elif member.role == "lost":
             why = f"Its process has exited, its disk is stalled, or it cannot be reached at {member.peer}."
             if member.disk_stalled:
                 why = "It last reported a stalled disk."
@@ -224,6 +233,9 @@ async def commit_problems(service: ServiceApi, status: Status) -> list[Problem]:
     stalled = {member.id for member in status.members if member.disk_stalled}
     if status.node in stalled and status.leader != status.node:
         return []  # with a stalled disk, this follower cannot see a write complete
+    if status.outage and status.leader not in {"", status.node}:
+        what, do = f"{status.node} cannot serve: {status.outage}", "check its network, disk and CPU"
+        return [Problem(kind="node_lagging", what=what, why="", do=do, node=status.node)]
     is_committed = not status.leader or await service.can_commit()
     if status.slow_sync_ms and (is_committed or _has_working_majority(status)):
         return [_slow_writes(status)]

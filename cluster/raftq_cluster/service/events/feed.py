@@ -105,6 +105,7 @@ class EventFeed:
         self.rates = WorkRates()
         self.scheduler = ReaderScheduler()
         self.is_closed = False
+        self.outage = ""  # see ``Backend.on_outage``
         self.watches = Watches()
         self._readers_limit = readers_limit
         self._readers: set[asyncio.Future[None]] = set()
@@ -136,6 +137,12 @@ class EventFeed:
     def logged(self, ids: Sequence[str]) -> None:
         """Take the ids of the tasks whose logs have grown."""
         self.watches.wake_log_readers(ids)
+
+    def set_outage(self, outage: str) -> None:
+        """Wake all readers and watches, so that they notice an outage. Watches of stale reads continue to wait."""
+        self.outage = outage
+        self.watches.wake_all()
+        self._wake_readers()
 
     def close(self) -> None:
         """Wake all readers and watches, and mark the feed as closed, because the node is stopping."""

@@ -141,7 +141,7 @@ class EventView:
         Events of the kind ``counts``, at most a minute of them, come in addition to the request's ``limit``.
 
         Raises:
-            Refusal: ``events_gone``; ``too_busy``.
+            Refusal: ``events_gone``; ``too_busy``; ``unavailable``: it would have to wait during an outage.
         """
         event_filter, cursor = filter_of(request), self.start_cursor(request.after)
         await self._refuse_if_beyond_log(cursor)
@@ -164,6 +164,8 @@ class EventView:
                 if found or (is_end and now >= deadline):
                     events = [event for _, event in found]
                     return EventsReply(events=events, cursor=cursor_text(cursor))
+                if is_end and self._feed.outage:
+                    raise Refusal("unavailable", self._feed.outage, index=self.index)
                 if is_end:
                     await asyncio.wait({new_events}, timeout=min(deadline - now, poll_s))
             finally:

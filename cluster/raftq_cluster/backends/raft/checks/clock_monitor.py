@@ -34,6 +34,8 @@ LEADERLESS_S: Final = 3.0
 MAX_SKEW_MS: Final = 500
 # The leader logs an error if log time and wall clock differ by more.
 MAX_LOG_TIME_OFF_MS: Final = 10_000
+# Timers adapt to round trips up to this long. A longer one is congestion, which must not postpone a failover.
+MAX_ROUND_TRIP_S: Final = 0.4
 
 
 class ClockMonitor:
@@ -106,8 +108,10 @@ class ClockMonitor:
             self._is_established = True
 
     def tick(self) -> None:
-        """Log changes of this node's clock state, and transfer leadership if its clock is off."""
+        """Adapt Raft's timers, log changes of this node's clock state, and transfer leadership if its clock is off."""
         self._note_leader()
+        round_trip_s = self._offsets.quorum_round_trip_s(self.engine.consensus.voters)
+        self.engine.core.set_round_trip(min(round_trip_s, MAX_ROUND_TRIP_S))
         verdict, previous_state = self.verdict(), self.latest.state_of(self._me)
         self.latest, state = verdict, verdict.state_of(self._me)
         if state != previous_state:

@@ -23,6 +23,7 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 FRESH_S: Final = 5.0
 # A reading with a longer round trip is discarded, because it is too uncertain.
 MAX_ROUND_TRIP_US: Final = 10_000_000
+ROUND_TRIP_SAMPLES: Final = 5  # the shortest counts, because the others may have waited in a queue
 MAX_TIMESTAMPS: Final = 64  # the most peers whose timestamps are kept for echoing
 _US_PER_S: Final = 1_000_000
 
@@ -48,6 +49,7 @@ class RemoteClock(NamedTuple):
     log_ahead_us: int  # its log time minus our monotonic clock
     uncertainty_us: int
     is_established: bool  # whether its log time comes from a leader; see ``clock_monitor``
+    round_trips_us: tuple[int, ...]  # of the last readings, newest first
 
 
 class _Offset(NamedTuple):
@@ -120,6 +122,7 @@ class ClockOffsets:
             del self._timestamps[next(iter(self._timestamps))]
         trip_us = self._round_trip_us(fields.get("heard"), now)
         if trip_us is not None:
+            earlier_us = self._readings[peer].round_trips_us if peer in self._readings else ()
             half_us = trip_us // 2
             read_at_us = now.monotonic_us - half_us  # our estimate of when the peer read its clocks
             self._readings[peer] = RemoteClock(
@@ -128,6 +131,7 @@ class ClockOffsets:
                 log_ahead_us=fields["log_us"] - read_at_us,
                 uncertainty_us=half_us + 1,  # rounded up
                 is_established=fields.get("established") is True,  # added by ``clock_monitor``
+                round_trips_us=(trip_us, *earlier_us)[:ROUND_TRIP_SAMPLES],
             )
         return is_first
 
@@ -142,6 +146,13 @@ class ClockOffsets:
         trip_us = now.monotonic_us - sent_us - echo_delay_us
         is_plausible = self._first_sent_us <= sent_us <= now.monotonic_us and echo_delay_us >= 0
         return max(0, trip_us) if is_plausible and trip_us <= MAX_ROUND_TRIP_US else None
+
+    def quorum_round_trip_s(self, voters: Collection[str]) -> float:
+        """Return the round-trip time within which this node reaches a majority, even if its nearest peer fails."""
+        samples = [self._readings[id_].round_trips_us for id_ in voters if id_ in self._readings]
+        # A single sample is often from a process that was busy starting.
+        trips_us = sorted(min(trips) for trips in samples if len(trips) > 1)
+        return max(trips_us[: majority_of(len(voters))], default=0) / _US_PER_S
 
     def forget(self, peer: str) -> None:
         """Discard the readings of a peer that has reconnected, because it may be a new process with another clock."""

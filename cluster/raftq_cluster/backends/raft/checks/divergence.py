@@ -102,3 +102,13 @@ def divergence_report(me: str, cluster: str, divergence: Divergence) -> str:
     if not divergence.is_by_majority:
         text += _NO_MAJORITY_NOTE
     return text + _ADVICE.format(me=me)
+
+
+def lost_commits_report(me: str, evidence: str) -> str:
+    """Return the report of a node that has committed entries which the leader lacks."""
+    return f"""raftq: node {me} has stopped itself, because {evidence}.
+
+Another node has lost writes that its disk had reported as synced, or was restored from a backup.
+This directory may have the only copy of acknowledged writes. If you remove this file and start the
+node, the leader overwrites them. See "Acknowledged writes are lost" in docs/operations.md.
+"""

@@ -18,6 +18,10 @@ grants pre-votes. It awaits votes while its own term and vote are not on disk, a
 that its vote took, because the other voters' disks may be as slow. This only delays elections, so it cannot affect
 safety.
 
+On a slow link, nodes often request pre-votes at the same time, and would then split the votes. So a node that grants a
+pre-vote to a rival with a newer log or a lower id gives up its own attempt. It does so only once in a term, because the
+rival may be unable to win. All waits for replies grow with the round-trip time.
+
 Source: Raft, 5.2 and 6; thesis 9.6 (pre-vote) and 3.10 (leadership transfer).
 """
 
@@ -75,6 +79,7 @@ class Elections:
         self._voters: frozenset[str] = frozenset()
         self._pre_vote_term = 0  # the term for which pre-votes were requested
         self._pre_votes: set[str] = set()
+        self._yielded_term = 0  # the last term in which this node let a rival go first
         self._vote_term = 0  # the term in which this node last campaigned
         self._votes: set[str] = set()
         self._transfer_term = 0  # the leader of this term has asked us to take over
@@ -107,12 +112,16 @@ class Elections:
         if is_forced or len(self._voters) == 1 or self._has_pre_votes(core.term + 1):
             self._begin_election(core.term + 1, is_forced=is_forced)
             return True
-        core.set_election_timer(self._random_between(MIN_PRE_VOTE_RETRY_S, MAX_PRE_VOTE_RETRY_S))
+        self._retry_after(core, round_trips=1)
         self._request_pre_votes(core)
         return False
 
+    def _retry_after(self, core: RaftCore, *, round_trips: int) -> None:
+        delay_s = self._random_between(MIN_PRE_VOTE_RETRY_S, MAX_PRE_VOTE_RETRY_S)
+        core.set_election_timer(delay_s + round_trips * core.round_trip_s)
+
     def _awaits_votes(self, core: RaftCore) -> bool:
-        """Return whether the election of the current term may still be waiting for a disk."""
+        """Return whether the election of the current term may still be waiting for a disk or for the network."""
         if not self._log.vote_is_durable:
             return True
         if core.leader:  # the election is decided
@@ -187,14 +196,19 @@ class Elections:
             and not self._awaits_votes(core)
         )
         self._send(candidate, PreVoteReply(request.term, core.term, is_granted))
+        is_outranked = candidate_log_end > local_log_end or candidate < self._me
+        is_competing = self._pre_vote_term == request.term
+        if is_granted and self._yielded_term < request.term and (is_outranked or not is_competing):
+            self._yielded_term, self._pre_vote_term = request.term, 0
+            self._retry_after(core, round_trips=2)
         if candidate_log_end < local_log_end and not is_leader_alive:
             # This node's log is newer, so it is the better candidate.
             self._schedule_early_election(core)
 
-    def _schedule_early_election(self, core: RaftCore) -> None:
+    def _schedule_early_election(self, core: RaftCore, after_s: float = 0.0) -> None:
         """Campaign as soon as after the loss of a leader, unless the timer expires that soon anyway."""
-        if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S:
-            core.set_election_timer(self.leader_loss_delay_s())
+        if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S + after_s:
+            core.set_election_timer(self.leader_loss_delay_s() + after_s)
 
     def on_vote_request(
         self, candidate: str, request: VoteRequest, core: RaftCore, *, is_leader_alive: bool
@@ -204,7 +218,7 @@ class Elections:
             return
         if core.role == CANDIDATE and request.term == core.term:
             # The votes may be split. This node would not hear of it, because a refused vote gets no reply.
-            self._schedule_early_election(core)
+            self._schedule_early_election(core, after_s=2 * core.round_trip_s)
         core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 
     def grant(self, candidate: str, term: int) -> None:
@@ -212,7 +226,7 @@ class Elections:
         self._voted_s = self._monotonic()
         self.unsent.append((candidate, VoteReply(term), term))
 
-    def send_queued(self, current_term: int) -> None:
+    def send_queued(self, core: RaftCore) -> None:
         """Send the queued messages if the term and vote are on disk. Messages of other terms are dropped."""
         if not self._log.vote_is_durable:
             return
@@ -221,9 +235,9 @@ class Elections:
         wait_s = min(VOTE_WAIT_FACTOR * (now_s - self._voted_s), MAX_VOTE_WAIT_S)
         # Sort by peer to keep runs repeatable, because the core iterates over a set.
         for peer, message, valid_term in sorted(unsent, key=itemgetter(0)):
-            if valid_term == current_term:
+            if valid_term == core.term:
                 self._send(peer, message)
-                self._vote_wait = (current_term, now_s + wait_s)
+                self._vote_wait = (core.term, now_s + wait_s + 2 * core.round_trip_s)
 
     def leader_loss_delay_s(self) -> float:
         """Return a random delay between losing the connection to the leader and requesting pre-votes."""

@@ -61,12 +61,12 @@ class LeaderTransfer:
         self._is_timeout_now_sent = False
         self._wake()
 
-    def advance(self, disk_allowance_s: int) -> None:
+    def advance(self, allowance_s: int) -> None:
         """Send ``TimeoutNow`` once the transferee has the whole log. End the transfer on success or timeout."""
         if not self.transferee:
             return
         consensus = self._consensus
-        deadline_s = self._began_s + TRANSFER_S + disk_allowance_s
+        deadline_s = self._began_s + TRANSFER_S + allowance_s
         if not consensus.is_leader or self._monotonic() > deadline_s:
             self.transferee = ""
             return

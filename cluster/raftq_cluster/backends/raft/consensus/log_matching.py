@@ -13,6 +13,10 @@ from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 from raftq_cluster.backends.raft.transport.api import PeerError
 
 
+class LostCommitsError(Exception):
+    """The leader's log lacks a committed entry. Raft rules that out, unless a disk has lost synced writes."""
+
+
 class AppendCheck(NamedTuple):
     """The result of comparing an AppendEntries message with the log. They match if ``next`` is 0."""
 
@@ -27,12 +31,14 @@ def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCh
 
     Raises:
         PeerError: the terms of the entries decrease, or exceed the term of the message.
+        LostCommitsError: the message contradicts a committed entry.
     """
     _check_terms(append)
     prev_index, rows = append.prev_index, append.rows
     if prev_index > log.last_index:
         return AppendCheck(verified=0, next=log.last_index + 1)
-    # Committed entries need no comparison, because they are the same on all nodes.
+    if prev_index <= commit:
+        _check_committed(log, min(commit, prev_index + len(rows)), append)
     if prev_index > commit and log.term_at(prev_index) != append.prev_term:
         return AppendCheck(verified=0, next=_start_of_term(log, prev_index, commit))
     first_sent, last_sent = prev_index + 1, prev_index + len(rows)
@@ -50,6 +56,17 @@ def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCh
         prev_index=first_new - 1,
         rows=rows[first_new - first_sent :],
     )
+
+
+def _check_committed(log: MemoryLog, index: int, append: AppendEntries) -> None:
+    """Compare the terms of a committed entry. If they are equal, so are all entries up to there (Raft, 5.3)."""
+    offset = index - append.prev_index
+    term = append.rows[offset - 1][0] if offset else append.prev_term
+    # Of a compacted entry, only an upper bound of the term is known.
+    if term > log.base_term if index < log.base_index else term != log.term_at(index):
+        raise LostCommitsError(
+            f"the leader of term {append.term} lacks entry {index}, which this node has committed"
+        )
 
 
 def _start_of_term(log: MemoryLog, index: int, commit: int) -> int:

@@ -57,7 +57,6 @@ class Consensus:
         self._log = log
         self._send = send
         self._monotonic = environment.monotonic
-        self._timing = environment.timing
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
         self.lacks_disk_space = False  # whether it dropped the leader's last entries for that
@@ -143,7 +142,7 @@ class Consensus:
     def is_recently_active(self, peer: str) -> bool:
         """Return whether a peer is connected and has replied to this leader within an election timeout."""
         progress = self.replication.of(peer)
-        since_s = self._monotonic() - self._timing.min_election_s
+        since_s = self._monotonic() - self.core.min_election_s
         return progress is not None and progress.is_up and progress.heard_s >= since_s
 
     def is_leader_alive(self) -> bool:
@@ -156,7 +155,7 @@ class Consensus:
             live = sum(peer == self.me or self.is_recently_active(peer) for peer in self.voters)
             return live >= majority_of(len(self.voters))
         silent_s = self._monotonic() - self._leader_seen_s
-        return bool(self.core.leader) and silent_s < self._timing.min_election_s
+        return bool(self.core.leader) and silent_s < self.core.min_election_s
 
     def match_index(self, peer: str) -> int:
         """Return a peer's match index: the last entry of this leader's log that is known to be on the peer's disk."""
@@ -255,7 +254,7 @@ class Consensus:
             if self.reads.is_waiting and (leader := self.leader):
                 self.reads.ask(leader, self._monotonic())
         if self.elections.unsent:
-            self.elections.send_queued(self.core.term)
+            self.elections.send_queued(self.core)
 
     def _send_as_leader(self) -> None:
         core, reads = self.core, self.reads
@@ -315,6 +314,16 @@ class Consensus:
         # The leader may be dead, so request pre-votes soon. If only this link is broken, the other voters refuse them.
         self._leader_seen_s = -float("inf")
         self.core.set_election_timer(self.elections.leader_loss_delay_s())
+
+    def on_slow_frame(self, peer: str) -> None:
+        """Treat a frame that is still arriving like the heartbeats or replies that are queued behind it."""
+        core = self.core
+        if self._is_current_reply(peer, core.term):
+            self._on_heartbeat_ack(peer, HeartbeatAck(core.term, 0))
+        elif peer == core.leader:
+            self._leader_seen_s = self._monotonic()
+            core.set_election_timer()
+            self._send(peer, HeartbeatAck(core.term, 0))  # 0 confirms no read
 
     def apply_configuration(self) -> None:
         """Pass the current member list on to the core, the elections and the replication."""

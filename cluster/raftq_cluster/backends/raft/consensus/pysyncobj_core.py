@@ -66,7 +66,9 @@ class RaftCore:
         self._log = log
         self._monotonic = monotonic
         self._random = random
-        self._min_election_s = timing.min_election_s
+        self._timing = timing
+        self.round_trip_s = 0.0
+        self.min_election_s = timing.min_election_s
         self._election_spread_s = timing.max_election_s - timing.min_election_s
         self._nodes: dict[str, Node] = {}  # the current members except this node
         self.commit_index = 0
@@ -195,13 +197,19 @@ class RaftCore:
 
     # --- timers and state ---------------------------------------------------------------------
 
+    def set_round_trip(self, round_trip_s: float) -> None:
+        """Extend the timeouts by two round trips, which is about what TCP needs to replace a lost segment."""
+        self.round_trip_s = round_trip_s
+        self.min_election_s = self._timing.min_election_s + 2 * round_trip_s
+        self._syncobj.conf.leaderFallbackTimeout = self._timing.step_down_s + 2 * round_trip_s
+
     def due_in_s(self) -> float:
         """Return the seconds until the next heartbeat on a leader, or until the election timeout on other nodes."""
         due_of = _next_append_time if self.is_leader else _election_deadline
         return due_of(self._syncobj) - self._monotonic()
 
     def _election_timeout_s(self) -> float:
-        return self._min_election_s + self._election_spread_s * self._random()
+        return self.min_election_s + self._election_spread_s * self._random()
 
     @property
     def role(self) -> str:

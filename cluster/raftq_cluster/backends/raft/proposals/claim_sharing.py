@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from raftq_cluster.backends.api import UNKNOWN, HandoffListener
+from raftq_cluster.backends.api import HandoffListener
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.log_entries import Origin
 from raftq_cluster.backends.raft.messages import ClaimWaits, Message
@@ -28,7 +28,7 @@ from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.operations import CLAIM, Claim
-from raftq_cluster.core.outcomes import NotDone, Outcome
+from raftq_cluster.core.outcomes import Outcome
 
 _log: Final = logging.getLogger(__name__)
 
@@ -74,12 +74,6 @@ class ClaimSharing:
         """Withdraw a waiting claim and tell the leader."""
         if self._local_claims.pop(number, None) is not None:
             self._announce(number, None)
-
-    def fail_all(self, reason: str) -> None:
-        """End this node's waiting claims. Their outcome is unknown, because the leader may have logged them already."""
-        for number, claim in list(self._local_claims.items()):
-            self.stop_waiting(number)
-            self.on_handoff(self._applier.index, number, claim, NotDone(UNKNOWN, reason))
 
     def pop_applied(self, origin: Origin, data: bytes) -> Proposal | None:
         """Forget a claim whose entry is being applied. If it waited at this node, return a proposal for its outcome."""

@@ -47,9 +47,8 @@ _log: Final = logging.getLogger(__name__)
 
 # The interval between checks for timed-out proposals. Each check scans all pending proposals.
 EXPIRE_EVERY_S: Final = 0.1
-# After this long without a leader, waiting proposals fail at once with ``unavailable``. So clients learn that nothing
-# was done before their own timeout makes the outcome unknown. An election takes less, even if the nodes' clocks differ.
-LEADERLESS_S: Final = 4.0
+# A proposal of this size can block a slow link for long enough to cause an outage. Its retry would do so again.
+LARGE_BYTES: Final = 256 << 10
 _BACKLOG_FULL: Final = "too many operations are waiting for the disk"
 
 
@@ -76,9 +75,7 @@ class ProposalForwarding:
         self.queue = ProposalQueue()
         self._forwarded_proposals = ForwardedProposals()
         self._leading_term = 0  # the term to which they belong; 0 on a non-leader
-        # For ``expire``.
         self._last_expiry_check_s = 0.0
-        self._leaderless_since_s = float("inf")  # infinite while a leader is known
         applier.set_proposal_lookup(self._pop_proposal)
         self.handlers: Final[dict[type[Any], Callable[[str, Any], None]]] = {
             ForwardProposals: self._on_forward,
@@ -185,33 +182,26 @@ class ProposalForwarding:
         self._reconnected.add(peer)
         self.claims.note_messages_lost()
 
-    def expire(self, disk_allowance_s: int) -> None:
-        """Fail the proposals that have waited too long.
+    def expire(self, allowance_s: int, outage: str) -> None:
+        """Fail the proposals that have waited for ``WAIT_S`` plus ``allowance_s``, or all of them during an outage.
 
-        Those that no leader has fail with ``unavailable``: after ``WAIT_S``, or at once if there has been no leader for
-        ``LEADERLESS_S``. Those that were sent to a leader fail with ``outcome_unknown`` after ``WAIT_S``.
-        ``disk_allowance_s`` is added to ``WAIT_S``.
+        Those that no leader has fail with ``unavailable``, the others with ``outcome_unknown``. Large ones outlast an
+        outage while the leader is alive.
         """
-        now_s = self._monotonic()
-        if self._consensus.leader:
-            self._leaderless_since_s = float("inf")
-        else:
-            self._leaderless_since_s = min(self._leaderless_since_s, now_s)
+        now_s, local = self._monotonic(), self._local_proposals
         if self.is_idle or now_s - self._last_expiry_check_s < EXPIRE_EVERY_S:
             return
         self._last_expiry_check_s = now_s
         index = self._applier.index
-        wait_s = WAIT_S + disk_allowance_s
-        cutoff_s = now_s - wait_s
-        if now_s - self._leaderless_since_s >= LEADERLESS_S:
-            waiting = self._local_proposals.expire_waiting(now_s)  # all of them, however new
-            fail_proposals(waiting, index, UNAVAILABLE, "the cluster has no leader")
+        if outage:
+            max_bytes = LARGE_BYTES if self._consensus.is_leader_alive() else MAX_PENDING_BYTES
+            fail_proposals(local.expire_waiting(now_s), index, UNAVAILABLE, outage)
+            fail_proposals(local.expire_sent(now_s, max_bytes), index, UNKNOWN, outage)
+        wait_s = WAIT_S + allowance_s
         not_taken = f"no leader accepted the operation within {wait_s:g} s"
-        fail_proposals(
-            self._local_proposals.expire_waiting(cutoff_s), index, UNAVAILABLE, not_taken
-        )
+        fail_proposals(local.expire_waiting(now_s - wait_s), index, UNAVAILABLE, not_taken)
         no_majority = f"no majority acknowledged the operation within {wait_s:g} s"
-        fail_proposals(self._local_proposals.expire_sent(cutoff_s), index, UNKNOWN, no_majority)
+        fail_proposals(local.expire_sent(now_s - wait_s), index, UNKNOWN, no_majority)
 
     # --- completing proposals -----------------------------------------------------------------
 

@@ -42,7 +42,7 @@ MAX_OPERATION_BYTES: Final = 16 << 20
 MAX_PENDING_BYTES: Final = 256 << 20
 # The most bytes of proposals in one message to the leader. A single larger proposal is sent alone.
 MAX_FORWARD_BYTES: Final = 1 << 20
-# How long a proposal may take from submission until it is applied. Clients have deadlines of about this length.
+# How long a proposal may take from submission until it is applied. An outage (``readiness``) fails it sooner.
 WAIT_S: Final = 5.0
 _MALFORMED: Final = Refused("invalid", "the operation has a value that cannot be stored")
 _TOO_LARGE: Final = Refused(
@@ -307,11 +307,10 @@ class LocalProposals:
             [proposal for proposal in self._waiting if proposal.submitted_s <= cutoff_s]
         )
 
-    def expire_sent(self, cutoff_s: float) -> list[Proposal]:
-        """Remove and return the sent proposals submitted at or before ``cutoff_s``. They may be in a log."""
-        return self._remove(
-            [proposal for proposal in self._sent.values() if proposal.submitted_s <= cutoff_s]
-        )
+    def expire_sent(self, cutoff_s: float, max_bytes: int = MAX_PENDING_BYTES) -> list[Proposal]:
+        """Remove and return the sent proposals of up to ``max_bytes`` submitted by ``cutoff_s``. They may be in a log."""
+        overdue = [proposal for proposal in self._sent.values() if proposal.submitted_s <= cutoff_s]
+        return self._remove([proposal for proposal in overdue if len(proposal.data) <= max_bytes])
 
     def reject(self, numbers: Sequence[int], term: int) -> list[Proposal]:
         """Remove and return the sent proposals with these numbers, which the leader of ``term`` has rejected.

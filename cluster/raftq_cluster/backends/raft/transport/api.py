@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, Protocol
 
 # Size limit of a frame. It fits a log entry with one operation of the largest size, plus the message around it.
 MAX_FRAME_BYTES: Final = 24 << 20
+SLOW_FRAME_S: Final = 0.1  # one heartbeat interval; see ``PeerCallbacks.on_slow_frame``
 
 
 class PeerIdentity(NamedTuple):
@@ -85,6 +86,10 @@ class PeerCallbacks(Protocol):
 
     def on_received(self) -> None:
         """Called after all frames from one socket read have been passed to ``on_frame``."""
+        ...
+
+    def on_slow_frame(self, peer: str) -> None:
+        """Called every ``SLOW_FRAME_S`` while the bytes of one frame from a member keep arriving."""
         ...
 
     def on_up(self, peer: str) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol, cast
 
 from raftq_cluster.backends.raft.transport.api import (
     MAX_FRAME_BYTES,
+    SLOW_FRAME_S,
     NodeRejectedError,
     PeerCallbacks,
     PeerError,
@@ -97,6 +98,7 @@ class InboundConnection(asyncio.Protocol):
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
         self._loop = asyncio.get_running_loop()
         self.last_received_s = 0.0  # event loop time at which data last arrived
+        self._slow_frame_due_s = 0.0  # when to call ``on_slow_frame``; 0 after a complete frame
 
     # --- asyncio ------------------------------------------------------------------------------
 
@@ -109,16 +111,21 @@ class InboundConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle the received frames. A protocol error closes only this connection."""
-        self.last_received_s = self._loop.time()
+        self.last_received_s = now_s = self._loop.time()
+        self._slow_frame_due_s = self._slow_frame_due_s or now_s + SLOW_FRAME_S
         try:
             for frame in self._reader.feed(data):
                 if self.is_replaced:
                     return
+                self._slow_frame_due_s = 0.0
                 self._frame_handler(frame)
         except PeerError as error:
             self._network.log_refusal(self.peer, f"a peer connection is closed: {error}")
             self.abort()
         if self.peer and not self.is_replaced:
+            if 0 < self._slow_frame_due_s <= now_s:
+                self._slow_frame_due_s = now_s + SLOW_FRAME_S
+                self._network.callbacks.on_slow_frame(self.peer)
             self._network.callbacks.on_received()
 
     def connection_lost(self, exc: Exception | None) -> None:

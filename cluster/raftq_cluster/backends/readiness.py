@@ -1,0 +1,87 @@
+"""Decide whether this node can serve: it can while its linearizable reads complete in time.
+
+The node probes itself with such a read, one at a time. The probe takes the path of a client's request, so it needs no
+list of causes: it is late if the node is cut off in either direction, follows a leader without a majority, is far
+behind, cannot write to its disk, or has lost its database. etcd's ``/readyz`` has the same check.
+
+While a node cannot serve, it has an *outage*. It then fails new and waiting requests, so that their clients try another
+node. The outage ends with a probe that is on time. A late one proves only that the node has reached a state of the past.
+
+Time is counted in ticks of a timer. So a process that was paused or is short of CPU does not send its clients away
+before it has read the replies that wait in its sockets.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+TICK_S: Final = 0.25
+# Longer than an election after a leader has gone silent (0.5 to 1.25 s), and well below the timeout of ``App`` (5 s).
+PROBE_TIMEOUT_S: Final = 1.5
+
+
+class Readiness:
+    """Probes one node.
+
+    Args:
+        probe: begins a read without a timeout, also during an outage.
+        allowance_s: returns what to add to ``PROBE_TIMEOUT_S``, because other nodes would be no faster.
+        explain: returns the probable cause of an outage.
+        on_change: gets each new value of ``outage``.
+    """
+
+    def __init__(
+        self,
+        probe: Callable[[], asyncio.Future[Any]],
+        allowance_s: Callable[[], float],
+        explain: Callable[[], str],
+        on_change: Callable[[str], None],
+    ) -> None:
+        self.outage = ""  # why the node cannot serve; "" if it can
+        self._probe = probe
+        self._allowance_s = allowance_s
+        self._explain = explain
+        self._on_change = on_change
+        self._waited_s: float | None = None  # for the current probe; None if there is none
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, *, is_ready: bool) -> None:
+        """Start probing. Unless the node has just completed a read (``is_ready``), it begins with an outage."""
+        self._set_outage("" if is_ready else self._explain())
+        self._tick()
+
+    def stop(self) -> None:
+        """Stop probing. Idempotent."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _tick(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        if self._waited_s is None:
+            self._begin_probe()
+            return
+        self._waited_s += TICK_S
+        if self._is_late():
+            self._set_outage(self._explain())
+
+    def _is_late(self) -> bool:
+        return (self._waited_s or 0.0) >= PROBE_TIMEOUT_S + self._allowance_s()
+
+    def _begin_probe(self) -> None:
+        self._waited_s = 0.0
+        self._probe().add_done_callback(self._on_probe_done)
+
+    def _on_probe_done(self, probe: asyncio.Future[Any]) -> None:
+        was_late, self._waited_s = self._is_late(), None
+        if probe.exception() is not None or self._timer is None:
+            return
+        if was_late:
+            self._begin_probe()
+        else:
+            self._set_outage("")
+
+    def _set_outage(self, outage: str) -> None:
+        if outage != self.outage:
+            self.outage = outage
+            self._on_change(outage)

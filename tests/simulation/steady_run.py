@@ -1,0 +1,76 @@
+"""A simulated cluster under a light load, whose faults a test chooses."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Queues
+from raftq_cluster.service.diagnostics.problems import find_problems
+from tests.checkers.history import DONE
+from tests.simulation.node import SimNode
+from tests.simulation.options import Options
+from tests.simulation.simulation import Simulation
+from tests.support.state_machine.task_table import modify
+
+
+class Run:
+    """A virtual cluster with one writer and one reader for each node."""
+
+    def __init__(self, seed: int, nodes: int = 3) -> None:
+        self.simulation = Simulation(Options(seed, nodes, 1_000.0, faults=(), clients=()))
+        self.cluster = self.simulation.cluster
+        self.nodes = list(self.cluster.nodes.values())
+        self.written: list[str] = []  # the node of each acknowledged write
+        self.failures: list[str] = []
+        self.simulation.begin()
+
+    def start_clients(self) -> "Run":
+        self.wait(60.0, lambda: all(node.is_serving for node in self.nodes) and self.cluster.leader)
+        for node in self.nodes:
+            self.simulation.gateway.process.spawn(partial(self._work, node.name))
+        return self
+
+    async def _work(self, name: str) -> None:
+        gateway = self.simulation.gateway
+
+        def insert(_service: object) -> object:
+            return modify(inserts=[op.Insert("/a", f"{name}.{gateway.requests}")])
+
+        while True:
+            write = await gateway.submit(name, insert)
+            if write.status == DONE:
+                self.written.append(name)
+            read = await gateway.read(name, Queues((), (), 1))
+            self.failures += [told.code for told in (write, read) if told.status != DONE]
+            await asyncio.sleep(0.3)
+
+    def wait(self, seconds: float, done: Callable[[], Any] | None = None) -> None:
+        self.simulation.until(self.simulation.world.now_s + seconds, done)
+        assert self.cluster.checker.violations == []
+
+    def problems(self, node: SimNode) -> list[tuple[str, str]]:
+        """Return the severity and summary of each problem that ``raftq check`` gets from this node."""
+        results: list[list[tuple[str, str]]] = []
+
+        async def check() -> None:
+            _, problems = await find_problems(node.service)
+            results.append([(problem.severity, problem.what) for problem in problems])
+
+        node.process.spawn(check)
+        self.wait(2.0, lambda: results)  # the timeout of the command
+        return results[0]
+
+    def term(self) -> int:
+        return max(int(node.engine.core.term) for node in self.cluster.alive())
+
+    def leader(self) -> SimNode:
+        assert self.cluster.leader is not None
+        return self.cluster.leader
+
+    def kill_leader(self) -> None:
+        self.leader().may_start = False
+        self.leader().kill("killed")
+        self.wait(0.01)  # responses that were on their way
+        self.written.clear()
