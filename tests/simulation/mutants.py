@@ -486,7 +486,7 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
     ("a snapshot is published before it is on disk", publish_a_snapshot_unsynced,
      _by(13, seconds=3.0)),
     ("a snapshot frees the value files written meanwhile", free_value_files_written_during_a_snapshot,
-     _by(13, seconds=3.0)),
+     _by(1, seconds=3.0)),
     ("log that a snapshot made superfluous counts as on disk twice", count_what_is_dropped_twice,
      scripts.what_is_dropped_counts_once),
     ("a task does not wait for those before it", let_followers_go_at_once,

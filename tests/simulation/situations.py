@@ -64,7 +64,7 @@ def a_queue_has_a_limit() -> str:
         configurer: Any = simulation.clients[-1]
         simulation.gateway.process.spawn(lambda: configurer.set(LIMITED))
 
-    return _run(limit, (*_WORK, 6, 7, _CONFIGURER))
+    return _run(limit, (*_WORK, 2, 3, 6, 7, _CONFIGURER))
 
 
 def the_store_is_full() -> str:

@@ -49,7 +49,7 @@ def test_simulate_finds_no_violation_on_single_node() -> None:
 
 @pytest.mark.slow
 def test_simulate_finds_no_violation_across_rules_upgrade() -> None:
-    result = simulate(Options(33, 3, 8.0))
+    result = simulate(Options(41, 3, 8.0))
     assert result.broken == []
     assert result.counts["raised log formats"] == 1
 

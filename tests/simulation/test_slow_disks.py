@@ -153,7 +153,7 @@ def test_all_disks_slow_sees_a_failover_and_no_violation() -> None:
     ("target", "mutant", "violation"),
     [
         ("consensus.elections.Elections._awaits_votes", lambda *_: False, "was not replaced"),
-        ("disk_watch.ALLOWANCE_SYNCS", -1, "no progress"),
+        ("engine.Engine.allowance_s", -4, "no progress"),
     ],
 )
 def test_all_disks_slow_catches_a_mutant(

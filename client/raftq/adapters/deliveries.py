@@ -10,13 +10,13 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftq.adapters.retries import retry_until_resolved
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
 from raftq.model.tasks import Change, Task, dead_letter_queue, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.worker.leases import Lease, LeaseRenewer
+from raftq.worker.outages import retry_until_resolved
 from raftq.worker.stats import WorkerStats
 
 RETRY_BACKOFF: Final = Backoff(1.0, 600.0)

@@ -5,11 +5,12 @@ module opens no file: the caller reads and writes the bytes.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from raftq.errors import ConnectionLost, RaftqError, Unavailable, error_of
 from raftq.transport.credentials import Credentials
-from raftq.transport.http import HttpChannel
+from raftq.transport.http import CONNECT_S, HttpChannel
 from raftq.transport.urls import Address, parse_urls, split_secret
 from raftq.wire.export_file import (
     AbandonReply,
@@ -63,7 +64,7 @@ async def export(
     *,
     stale: bool = False,
 ) -> list[tuple[Header, Footer]]:
-    """Download an export from the first reachable node, and pass its bytes to ``write``. Return as :func:`check`.
+    """Download an export from the first ready node, and pass its bytes to ``write``. Return as :func:`check`.
 
     With ``stale``, the node exports its local state even if it cannot reach a leader. The newest tasks may be missing.
 
@@ -71,29 +72,19 @@ async def export(
         RaftqError: the node refused the request, or the download was interrupted. The written file is incomplete.
     """
     path = f"{BACKUP_PATH}?error_frame{'&stale' if stale else ''}"
-    has_written = False
-    for number, address in enumerate(addresses, 1):
-        channel = HttpChannel(address, credentials)
-        reader = Reader()
-        try:
-            async for chunk in channel.download(path):
-                _verify_chunk(reader, chunk)
-                write(chunk)
-                has_written = True
-            return _verify_end(reader)
-        except ConnectionLost:
-            # Try the next node only if nothing is written yet, because written bytes cannot be taken back.
-            if has_written or number == len(addresses):
-                raise
-        except ExportFailedError as error:
-            raise error_of(error.problem) from None
-        except ExportFileError as error:
-            raise ConnectionLost(
-                f"the export was interrupted: {error}", maybe_applied=True
-            ) from error
-        finally:
-            await channel.close()
-    raise AssertionError("there is always an address")
+    address = await _choose_node(addresses, credentials, "/livez" if stale else "/readyz")
+    channel, reader = HttpChannel(address, credentials), Reader()
+    try:
+        async for chunk in channel.download(path):
+            _verify_chunk(reader, chunk)
+            write(chunk)
+        return _verify_end(reader)
+    except ExportFailedError as error:
+        raise error_of(error.problem) from None
+    except ExportFileError as error:
+        raise ConnectionLost(f"the export was interrupted: {error}", maybe_applied=True) from error
+    finally:
+        await channel.close()
 
 
 async def import_state(
@@ -111,7 +102,7 @@ async def import_state(
     Raises:
         RaftqError: the import was refused or failed, or its outcome is unknown. You can send the same file again.
     """
-    channel = HttpChannel(await _first_reachable(addresses, credentials), credentials)
+    channel = HttpChannel(await _choose_node(addresses, credentials), credentials)
     try:
         flags = ["paused=true"] if is_paused else []
         if replaces:
@@ -126,27 +117,28 @@ async def import_state(
 
 async def abandon_import(addresses: Sequence[Address], credentials: Credentials) -> AbandonReply:
     """Delete the data of an unfinished import. Raises the same errors as :func:`import_state`."""
-    channel = HttpChannel(await _first_reachable(addresses, credentials), credentials)
+    channel = HttpChannel(await _choose_node(addresses, credentials), credentials)
     try:
         return decode(await channel.upload("DELETE", IMPORT_PATH), AbandonReply, "json")
     finally:
         await channel.close()
 
 
-async def _first_reachable(addresses: Sequence[Address], credentials: Credentials) -> Address:
-    """Return the first address that responds, or else the last one. Needed because an upload cannot be replayed."""
-    for address in addresses[:-1]:
+async def _choose_node(
+    addresses: Sequence[Address], credentials: Credentials, probe: str = "/readyz"
+) -> Address:
+    """Return the first address that passes the probe, or else one that can say why not. A transfer cannot be retried."""
+    fallback = addresses[-1]
+    for address in addresses if len(addresses) > 1 else ():
         channel = HttpChannel(address, credentials)
         try:
-            async for _ in channel.download("/livez"):
-                pass
-        except RaftqError:
-            continue
-        else:
-            return address
+            status = await channel.probe(probe, CONNECT_S)
         finally:
             await channel.close()
-    return addresses[-1]
+        if status == HTTPStatus.OK:
+            return address
+        fallback = address if status else fallback
+    return fallback
 
 
 def check(chunks: Iterator[bytes]) -> list[tuple[Header, Footer]]:

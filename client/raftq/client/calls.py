@@ -165,22 +165,27 @@ class Calls:
         """Send a signal. A long wait repeats the request, whose idempotency key keeps it from being applied again."""
         if wait_ms > MAX_SIGNAL_WAIT_MS:
             raise InvalidRequest(f"wait= can be at most {MAX_SIGNAL_WAIT_MS // 60_000} minutes")
-        deadline, is_stored = self._clock.monotonic() + wait_ms / 1_000, False
+        deadline, is_sent = self._clock.monotonic() + wait_ms / 1_000, False
+
+        def left_ms() -> int:
+            by_clock_ms = round((deadline - self._clock.monotonic()) * 1_000)
+            return min(by_clock_ms, wait_ms - request.wait_ms)  # a test's clock may stand still
+
         while True:
             request.wait_ms = min(wait_ms, MAX_REQUEST_WAIT_MS)
             try:
                 wait_s = request.wait_ms / 1_000
                 reply = await self.reply("signal_workflow", request, DeliveryReply, wait_s)
+                if reply.state != "unread" or left_ms() <= 0:
+                    return reply
             except RaftqError as error:
-                if not is_stored:
+                can_retry = error.retryable and left_ms() > 0
+                if not is_sent and not (can_retry and isinstance(error, OutcomeUnknown)):
                     raise
-                detail = f"the signal was sent, but it is not known what became of it: {error}"
-                raise OutcomeUnknown(detail, idempotency_key=request.idempotency_key) from error
-            left_ms = round((deadline - self._clock.monotonic()) * 1_000)
-            # A test's clock may stand still.
-            wait_ms, is_stored = min(left_ms, wait_ms - request.wait_ms), True
-            if reply.state != "unread" or wait_ms <= 0:
-                return reply
+                if not can_retry:
+                    detail = f"the signal was sent, but it is not known what became of it: {error}"
+                    raise OutcomeUnknown(detail, idempotency_key=request.idempotency_key) from error
+            wait_ms, is_sent = max(1, left_ms()), True
 
     async def change(
         self,

@@ -2,8 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
 
+from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import JobNotFound
 from raftq.jobs import job_state
@@ -15,6 +17,7 @@ from raftq.jobs.serialization.header import InvalidHeader, decode_header, read_h
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
 from raftq.worker.exceptions import Reject, Snooze
+from raftq.worker.outages import through_outages
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -90,17 +93,16 @@ def ended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
         Reject: one of them was cancelled, or is gone.
         Snooze: one of them has not ended, or is in its dead-letter queue and may yet be requeued.
     """
-    return _headers_of(ids, run_on(app.client, lambda client: client.tasks(id=ids, limit=len(ids))))
+    return run_on(app.client, partial(_read_headers, ids))
 
 
 async def aended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
     """The same as :func:`ended_jobs`, for ``async def`` jobs."""
-    return _headers_of(
-        ids, await arun_on(app.client, lambda client: client.tasks(id=ids, limit=len(ids)))
-    )
+    return await arun_on(app.client, partial(_read_headers, ids))
 
 
-def _headers_of(ids: Sequence[str], tasks: Sequence[Task]) -> Headers:
+async def _read_headers(ids: Sequence[str], client: AsyncClient) -> Headers:
+    tasks = await through_outages(client, partial(client.tasks, id=ids, limit=len(ids)))
     tasks_by_id = {task.id: task for task in tasks}
     return {id_: _header_of(id_, tasks_by_id.get(id_)) for id_ in ids}
 

@@ -11,12 +11,14 @@ from typing import Final, NamedTuple
 
 from raftq.errors import ConnectionLost, RaftqError, Unavailable
 from raftq.transport.api import Channel
-from raftq.transport.event_loop import enter_loop
+from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.wire.formats import MalformedError, decode
 from raftq.wire.membership import ClusterReply
 
 # The timeout for the cluster id. It is as short as the connect timeout, because the node need not ask other nodes.
 TIMEOUT_S: Final = 3.0
+# If a node has not told its id after this time, the others are asked too, and the call goes to one that responds.
+HEAD_START_S: Final = 0.5
 
 _log: Final = logging.getLogger("raftq.client")
 
@@ -78,28 +80,42 @@ class ClusterIds:
             await asyncio.wait(self._requests.values())
 
     async def _fetch_shared(self, index: int, timeout_s: float) -> None:
-        """Request a node's cluster id. Concurrent calls share one request."""
+        """Request a node's cluster id. Give up early if another node responds. Concurrent calls share requests."""
         # ``Client.call`` starts a coroutine without a loop, but a task needs one.
         await enter_loop()
-        request = self._requests.get(index)
-        if request is None:
-            request = asyncio.create_task(self._fetch(index, timeout_s))
-            self._requests[index] = request
-            request.add_done_callback(lambda _: self._requests.pop(index))
-        await asyncio.wait({request}, timeout=timeout_s)
+        deadline, request = monotonic() + timeout_s, self._request(index)
+        await asyncio.wait({request}, timeout=min(HEAD_START_S, timeout_s / 2))
+        # A slow node's request continues in the background, so a later attempt finds it connected.
+        waiting = set() if request.done() else set(map(self._request, self._unconnected()))
+        while not request.done() and len(self._unconnected()) == len(self._channels):
+            done, waiting = await asyncio.wait(
+                waiting, timeout=deadline - monotonic(), return_when=asyncio.FIRST_COMPLETED
+            )
+            if not done:
+                break
         if not request.done():
             raise ConnectionLost(f"{self._nodes[index].address}: no response in time")
         if (lost := request.result()) is not None:
             raise lost
 
-    async def _fetch(self, index: int, timeout_s: float) -> ConnectionLost | None:
+    def _unconnected(self) -> list[int]:
+        return [index for index, it in enumerate(self._channels) if it.cluster_id is None]
+
+    def _request(self, index: int) -> asyncio.Task[ConnectionLost | None]:
+        request = self._requests.get(index)
+        if request is None:
+            request = self._requests[index] = asyncio.create_task(self._fetch(index))
+            request.add_done_callback(lambda _: self._requests.pop(index))
+        return request
+
+    async def _fetch(self, index: int) -> ConnectionLost | None:
         """Request and record a node's cluster id. Return the error if the node cannot be reached.
 
         The error is not raised, because all callers may have stopped waiting, and asyncio would then log it.
         """
         channel = self._channels[index]
         try:
-            _, answer = await channel.send("cluster", b"{}", timeout_s)
+            _, answer = await channel.send("cluster", b"{}", TIMEOUT_S)
             cluster_id = decode(answer, ClusterReply, "json").cluster_id
         except ConnectionLost as error:
             error.maybe_applied = False  # the caller's own request was not sent yet

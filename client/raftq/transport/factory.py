@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from raftq.transport.api import Channel, Transport
 from raftq.transport.credentials import Credentials
 from raftq.transport.failover import Failover, Timeouts
+from raftq.transport.failure_detector import FailureDetector
 from raftq.transport.urls import Address, parse_urls, split_secret
 
 
@@ -35,15 +36,18 @@ def open_transport(
     """
     addresses, credentials = resolve_target(urls, credentials)
     credentials.secret()  # report an unusable token now, not at the first call
-    channels = [_create_channel(address, credentials) for address in addresses]
+    detector = FailureDetector() if len(addresses) > 1 else None
+    channels = [_create_channel(address, credentials, detector) for address in addresses]
     return Failover(channels, max_body_bytes=max_body_bytes, timeouts=timeouts)
 
 
-def _create_channel(address: Address, credentials: Credentials) -> Channel:
+def _create_channel(
+    address: Address, credentials: Credentials, detector: FailureDetector | None
+) -> Channel:
     if address.scheme in ("http", "https"):
         from raftq.transport.http import HttpChannel  # noqa: PLC0415 - aiohttp is slow to import
 
-        return HttpChannel(address, credentials)
+        return HttpChannel(address, credentials, detector=detector)
     from raftq.transport.text import TextChannel  # noqa: PLC0415 - only one of the two is needed
 
-    return TextChannel(address, credentials)
+    return TextChannel(address, credentials, detector=detector)

@@ -1,6 +1,6 @@
 """Retry a call on the nodes round-robin, until one of them answers or the deadline has passed.
 
-Every attempt sends the same bytes, and so the same idempotency key. When a call finally fails,
+Every attempt has the same idempotency key; only the wait of a long poll shrinks. When a call finally fails,
 :mod:`raftq.transport.failed_attempts` chooses the error that the caller gets. ``client/raftq/DESIGN.md`` has the rules.
 """
 
@@ -10,6 +10,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
+
+from msgspec.structs import replace
 
 from raftq.errors import (
     MisuseError,
@@ -38,6 +40,7 @@ KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
 # The backoff after each round in which all nodes failed. It starts short, because an election takes only about a
 # second.
 ROUND_BACKOFF: Final = Backoff(0.05, 2.0)
+LAST_ROUND_S: Final = 1.0  # with more time left, a call shortens its backoff instead of giving up
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -119,6 +122,14 @@ class Failover:
             if self._current == position:  # unless another call has already switched nodes
                 self._current = (position + 1) % len(self._channels)
             await self._back_off_or_give_up(last_error, failures, deadline)
+            if wait_s:
+                body, try_s = self._rest_of_wait(document, began_at + wait_s)
+
+    def _rest_of_wait(self, document: Document, until: float) -> tuple[bytes, float]:
+        """Return the body and the timeout for the retry of a long poll, which ends when the first attempt would have."""
+        wait_ms = max(1, round((until - monotonic()) * 1_000))  # 0 would be another kind of request
+        body = self._encode_body(replace(document, wait_ms=wait_ms))
+        return body, self._timeouts.try_s + wait_ms / 1_000
 
     async def close(self) -> None:
         """Close all channels."""
@@ -189,6 +200,9 @@ class Failover:
         full_rounds, tries_in_round = divmod(failures.tries, len(self._channels))
         if tries_in_round == 0:
             pause_s = self._timeouts.backoff.delay_s(full_rounds - 1)
+            left_s = deadline - monotonic()
+            if LAST_ROUND_S < left_s <= ROUND_BACKOFF.max_s:
+                pause_s = min(pause_s, left_s / 2)
             if isinstance(error, Overloaded):
                 pause_s = max(pause_s, (error.retry_after_ms or 0) / 1_000)
         if failures.was_never_sent and full_rounds:  # no node can be reached

@@ -8,7 +8,7 @@ import asyncio
 import io
 import re
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -27,6 +27,7 @@ from raftq.errors import (
 from raftq.transport.connect_errors import connect_error_text
 from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop, monotonic
+from raftq.transport.failure_detector import PONG_S, QUIET_S, FailureDetector
 from raftq.transport.request_pairing import RequestPairing
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.urls import Address
@@ -63,7 +64,10 @@ def _target(spec: VerbSpec, fields: dict[str, Any]) -> str:
 
 
 class HttpChannel:
-    """A :class:`~raftq.transport.api.Channel` to the HTTP port of one node."""
+    """A :class:`~raftq.transport.api.Channel` to the HTTP port of one node.
+
+    With a ``detector``, it pings a quiet node, and fails the calls if that is silent. This helps only if there are others.
+    """
 
     def __init__(
         self,
@@ -71,7 +75,11 @@ class HttpChannel:
         credentials: Credentials = _NO_CREDENTIALS,
         *,
         connect_s: float = CONNECT_S,
+        detector: FailureDetector | None = None,
     ) -> None:
+        self._detector = detector
+        self._calls: dict[asyncio.Timeout, float] = {}  # those in flight, with their deadlines
+        self._watching: asyncio.Task[None] | None = None
         self._base = str(address)
         self._credentials = credentials
         self._tls = TlsContexts(credentials) if address.has_tls else None
@@ -112,14 +120,17 @@ class HttpChannel:
             path = _target(spec, msgspec.json.decode(body))
         timeout = aiohttp.ClientTimeout(total=timeout_s, connect=min(self._connect_s, timeout_s))
         try:
-            async with self._get_session().request(
-                spec.method,
-                URL(self._base + path, encoded=True),
-                data=data,
-                headers=self._auth_headers(),
-                timeout=timeout,
-                allow_redirects=False,
-            ) as response:
+            async with (
+                self._while_alive(timeout_s),
+                self._get_session().request(
+                    spec.method,
+                    URL(self._base + path, encoded=True),
+                    data=data,
+                    headers=self._auth_headers(),
+                    timeout=timeout,
+                    allow_redirects=False,
+                ) as response,
+            ):
                 answer = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             self._cluster_id = None  # another node may be at this address next time
@@ -132,6 +143,39 @@ class HttpChannel:
         if failure.code == "unauthenticated":
             self._secret = None
         raise failure
+
+    @asynccontextmanager
+    async def _while_alive(self, timeout_s: float) -> AsyncIterator[None]:
+        """Raise ``TimeoutError`` in the block if the node goes silent."""
+        if self._detector is not None and (self._watching is None or self._watching.done()):
+            self._watching = asyncio.create_task(self._watch(self._detector))
+        async with asyncio.timeout(None) as call:
+            self._calls[call] = monotonic() + timeout_s
+            try:
+                yield
+            finally:
+                del self._calls[call]
+
+    async def _watch(self, detector: FailureDetector) -> None:
+        """Ping the node while calls get no response. With a full pool, a ping would only wait for a connection."""
+        while self._calls:
+            answered_at = self._answered_at
+            await asyncio.sleep(QUIET_S)
+            if self._answered_at == answered_at and 0 < len(self._calls) < MAX_CONNECTIONS:
+                pong_s = detector.timeout_s(PONG_S, min(self._calls.values()) - monotonic())
+                if not await self.probe("/livez", pong_s) and self._answered_at == answered_at:
+                    detector.note_failure()
+                    for call in self._calls:
+                        call.reschedule(0)
+
+    async def probe(self, path: str, timeout_s: float) -> int:
+        """Return the status of a GET request, or 0 if there is no response in time."""
+        try:
+            async with asyncio.timeout(timeout_s), self._stream("GET", path) as response:
+                await response.read()
+        except (aiohttp.ClientError, OSError):
+            return 0
+        return response.status
 
     async def download(self, path: str) -> AsyncIterator[bytes]:
         """Send a GET request, and yield the body of the response in chunks.
@@ -198,6 +242,8 @@ class HttpChannel:
     async def close(self) -> None:
         """Close the connections."""
         self._is_closed = True
+        if self._watching is not None:
+            self._watching.cancel()
         session, self._session = self._session, None
         if session is not None:
             await session.close()

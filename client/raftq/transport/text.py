@@ -29,6 +29,7 @@ from raftq.transport.blocking_connection import BlockingConnections
 from raftq.transport.connect_errors import connect_error_text
 from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import clients_loop, enter_loop, monotonic
+from raftq.transport.failure_detector import PONG_S, QUIET_S, FailureDetector
 from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.upload_progress import UploadProgress
@@ -46,11 +47,6 @@ CONNECT_S: Final = 3.0  # the connect timeout; a node on the same continent need
 # If a host name has several addresses, the next one is tried in parallel after this time (RFC 8305).
 NEXT_ADDRESS_S: Final = 0.25
 MIN_SWEEP_S: Final = 0.02  # the shortest time between sweeps, and so the precision of deadlines
-# If calls are in flight and a node sends nothing for this time, the client pings it.
-QUIET_S: Final = 0.5
-# If the ping is not answered within this time, the client closes the connection, and its calls are retried at the next
-# node. A healthy node responds within milliseconds.
-PONG_S: Final = 1.0
 MAX_UNSENT_BYTES: Final = 1024 * 1024  # new calls wait while the write buffer is above this size
 _HTTP_START: Final = b"HTTP/"
 _REPLY_START: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a request id and a space
@@ -79,7 +75,9 @@ class TextChannel:
         connect_s: float = CONNECT_S,
         quiet_s: float = QUIET_S,
         pong_s: float = PONG_S,
+        detector: FailureDetector | None = None,
     ) -> None:
+        self._detector = detector or FailureDetector()
         self._address = address
         self._credentials = credentials
         self._tls = TlsContexts(credentials) if address.has_tls else None
@@ -207,7 +205,7 @@ class TextChannel:
 
     async def _start_protocol(self, sock: socket.socket) -> "_Connection":
         _, connection = await asyncio.get_running_loop().create_connection(
-            lambda: _Connection(self.name, self._quiet_s, self._pong_s, tls=self._tls),
+            lambda: _Connection(self.name, self._quiet_s, self._pong_s, self._tls, self._detector),
             sock=sock,
             ssl=None if self._tls is None else self._tls.context(),
             server_hostname=None if self._tls is None else self._address.host,
@@ -240,8 +238,14 @@ class _Connection(asyncio.BufferedProtocol):
     """One TCP connection and the calls that wait for a response on it."""
 
     def __init__(
-        self, name: str, quiet_s: float, pong_s: float, *, tls: TlsContexts | None = None
+        self,
+        name: str,
+        quiet_s: float,
+        pong_s: float,
+        tls: TlsContexts | None = None,
+        detector: FailureDetector | None = None,
     ) -> None:
+        self._detector = detector or FailureDetector()
         self._name = name
         self._tls = tls
         self._loop = asyncio.get_running_loop()
@@ -370,6 +374,7 @@ class _Connection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the calls in flight. Those that were not written yet are reported as certainly not applied."""
+        self._detector.note_failure()
         if exc is not None:
             self._close_reason = str(exc)
         if self._tls is not None and not self._has_replied:
@@ -443,26 +448,27 @@ class _Connection(asyncio.BufferedProtocol):
                 return
         if self._pending and not self.is_closed:
             soonest = min(expires_at for _, _, expires_at in self._pending.values())
-            soonest = min(soonest, self._check_liveness(now))
+            soonest = min(soonest, self._check_liveness(now, soonest))
             self._schedule_sweep(max(soonest, now + MIN_SWEEP_S))
 
-    def _check_liveness(self, now: float) -> float:
+    def _check_liveness(self, now: float, deadline: float) -> float:
         """Ping a quiet node, or give up on it if the ping is overdue. Return the time of the next check."""
         _, first_sent_at, _ = next(iter(self._pending.values()))  # the oldest call in flight
         quiet_until = max(self._last_heard_at, first_sent_at) + self._quiet_s
         if now < quiet_until:
             return quiet_until
+        pong_s = self._detector.timeout_s(self._pong_s, deadline - (self._pinged_at or now))
         if not self._pinged_at:
             self._pinged_at = now
             self._upload.ping(request(self._next_rid, "ping"))
             self._next_rid += 1
         elif self._upload.has_moved():  # the ping may be queued behind a large request
             self._pinged_at = now
-        elif now >= self._pinged_at + self._pong_s:
+        elif now >= self._pinged_at + pong_s:
             # If this process was busy, the pong may be waiting unread. Let the event loop read before giving up.
             self._loop.call_later(MIN_SWEEP_S, self._abort_if_silent, self._pinged_at)
             return now + self._pong_s
-        return self._pinged_at + self._pong_s
+        return min(self._pinged_at + pong_s, now + self._pong_s)
 
     def _abort_if_silent(self, pinged_at: float) -> None:
         if self._pinged_at == pinged_at and not self.is_closed:

@@ -5,6 +5,7 @@ with a copy of its journal, whose last entry says what to repeat. So the steps o
 """
 
 from dataclasses import replace
+from functools import partial
 from secrets import token_hex
 
 import msgspec
@@ -17,6 +18,7 @@ from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
 from raftq.wire.task_logs import LogRecord
+from raftq.worker.outages import through_outages
 from raftq.workflows.flow import ChildCall
 from raftq.workflows.machine import Command, Machine
 from raftq.workflows.values import to_raw
@@ -43,7 +45,8 @@ async def key_takeover(client: AsyncClient, insert: Insert, machine: Machine) ->
 
     It frees the key only if that task still has it, whereas the rule "replace" could hit a newer task.
     """
-    for old in await client.tasks(insert.queue, key=insert.key) if insert.key else ():
+    read = partial(client.tasks, insert.queue, key=insert.key)
+    for old in await through_outages(client, read) if insert.key else ():
         is_obsolete = old.parent in machine.predecessors or old.id in machine.failed_children()
         if is_obsolete and old.queue == job_state.done_queue(insert.queue):
             return old.change(queue=old.queue, at=old.at)
@@ -53,7 +56,8 @@ async def key_takeover(client: AsyncClient, insert: Insert, machine: Machine) ->
 async def cancel(client: AsyncClient, command: Command) -> None:
     """Cancel the task of an open command. Its outcome then closes the command."""
     call: ChildCall = command.action
-    await call.function.job(id=command.row.child).cancel_with(client)
+    child = call.function.job(id=command.row.child)
+    await through_outages(client, partial(child.cancel_with, client))
 
 
 def event_of(outcome: LogRecord, command: Command) -> wire.Event:

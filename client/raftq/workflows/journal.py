@@ -25,6 +25,7 @@ from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import HandlerFunction
+from raftq.worker.outages import through_outages
 
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024  # and one more event; so an entry fits into a value
 FULL_STORE_WAIT_S: Final = 10.0  # for room for an entry; then the workflow leaves the worker
@@ -129,8 +130,10 @@ class Journal:
     async def _read_from(self, position: int) -> tuple[list[Raw], list[LogRecord]]:
         client, task = self._services.client, self._task
         try:
-            logs = await client.logs(task.id, journal=position, inbox=0)
-            texts = await _texts_from(client, task.id, logs.journal)
+            logs = await self._read_logs(journal=position, inbox=0)
+            texts = await through_outages(
+                client, lambda: _texts_from(client, task.id, logs.journal)
+            )
         except NotFound:
             raise Snooze(0) from None
         self.run = wire.run_of(task.id, task.created, logs.journal.start)
@@ -163,12 +166,16 @@ class Journal:
 
     async def _read_inbox(self, position: int) -> LogsReply:
         try:
-            logs = await self._services.client.logs(self._task.id, inbox=position)
+            logs = await self._read_logs(inbox=position)
         except NotFound:
             raise Snooze(0) from None
         if logs.journal.end != self._end:
             raise Snooze(0)
         return logs
+
+    async def _read_logs(self, **positions: int) -> LogsReply:
+        client = self._services.client
+        return await through_outages(client, lambda: client.logs(self._task.id, **positions))
 
     async def append(self, draft: Draft) -> None:
         """Store an entry, delete the mail that it takes, and insert its children, atomically.

@@ -35,6 +35,7 @@ from raftq.worker.deadlines import Limit
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import Context
+from raftq.worker.outages import through_outages
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_EXPIRED_LEASES
 from raftq.workflows import children, compatibility, status
@@ -490,7 +491,8 @@ class Runner:
         """Return the journals of the children that resume failed ones. Remove those whose original is no longer kept."""
         copies: list[Append] = []
         for command in [command for command in inserts if command.resumes]:
-            entries = await read_journal(self._services.client, command.resumes)
+            client = self._services.client
+            entries = await through_outages(client, partial(read_journal, client, command.resumes))
             if has_failed(entries) and (id_ := inserts[command].id):
                 entries = copy_of(entries, command.resumes)
                 copies += [Append(id_, 0, position, it) for position, it in enumerate(entries)]

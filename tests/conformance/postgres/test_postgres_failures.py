@@ -145,9 +145,15 @@ async def test_stop_during_a_heartbeat_deletes_the_member_row(database: Database
 
 
 async def test_silent_connection_is_replaced(database: Database, proxy: CuttingProxy) -> None:
-    async with node_over(behind(database, proxy)._replace(statement_s=2.0)) as subject:
+    async with node_over(behind(database, proxy)._replace(statement_s=3.0)) as subject:
         await subject.do(insert("x"))
+        outages: asyncio.Queue[str] = asyncio.Queue()
+        subject.backend.on_outage(outages.put_nowait)
         proxy.fall_silent()
+        assert "does not respond" in await outages.get()  # although no client has asked
+        assert not subject.backend.status().ready
+        while await outages.get():
+            pass
         assert isinstance(await subject.do(insert("y")), Modified)
         assert await ids_in(subject) == ["x", "y"]
 

@@ -3,6 +3,7 @@
 import json
 import os
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.support.client.raftq_command import cluster, invoke
@@ -203,5 +204,6 @@ async def test_export_does_not_fail_over_after_partial_header(
         yield WHOLE
 
     monkeypatch.setattr(HttpChannel, "download", download)
+    monkeypatch.setattr(HttpChannel, "probe", AsyncMock(return_value=200))
     with pytest.raises(ConnectionLost):
         await export(parse_urls("http://a:1,b:1"), Credentials(), bytearray().extend)

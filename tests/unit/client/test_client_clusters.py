@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 
 import pytest
 from tests.support.client.scripted_node import Call, HangUp, cluster_document, scripted
@@ -13,6 +14,7 @@ from raftq.transport import failover as failover_module
 from raftq.transport.backoff import Backoff
 from raftq.transport.event_loop import monotonic
 from raftq.transport.failover import Failover, Timeouts
+from raftq.transport.http import HttpChannel
 from raftq.transport.text import TextChannel
 from raftq.transport.urls import parse_urls
 from raftq.wire.documents import ModifyRequest
@@ -169,3 +171,15 @@ async def test_text_channel_caches_cluster_id_until_disconnect():
             await channel.send("time", b"{}", 20.0)
         assert channel.cluster_id is None
         await channel.close()
+
+
+@pytest.mark.parametrize("scheme", ["raftq", "http"])
+@pytest.mark.asyncio
+async def test_failover_passes_silent_addresses_before_their_timeout(scheme, monkeypatch):
+    monkeypatch.setattr("raftq.transport.cluster_ids.HEAD_START_S", 0.001)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        (address,) = parse_urls(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}")
+        channel = TextChannel if scheme == "raftq" else HttpChannel
+        client = failover(channel(address), channel(address), NodeOf("a", DONE))
+        assert (await modify(client)).inserted == []
+        await client.close()

@@ -12,6 +12,7 @@ from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.failed_attempts import FailedAttempts
 from raftq.transport.failover import Failover, Timeouts
+from raftq.transport.failure_detector import FailureDetector
 from raftq.wire import documents, membership
 
 AT_ONCE = Timeouts(try_s=5.0, backoff=Backoff(0.0, 0.0))
@@ -402,3 +403,26 @@ async def test_call_reports_the_missing_leader_rather_than_one_bad_certificate()
     one_round = Timeouts(backoff=Backoff(60.0, 60.0))
     with pytest.raises(raftq.Unavailable, match="no leader"):
         await call(Failover([FakeChannel(NO_LEADER), FakeChannel(UNTRUSTED)], timeouts=one_round))
+
+
+@pytest.mark.parametrize(("lost_after_s", "wait_ms"), [(12.0, 8_000), (21.0, 1)])
+@pytest.mark.asyncio
+async def test_failover_resends_long_poll_for_rest_of_its_wait(lost_after_s, wait_ms, monkeypatch):
+    first, second = FakeChannel(LOST), FakeChannel(DONE)
+    monkeypatch.setattr(
+        "raftq.transport.failover.monotonic", lambda: lost_after_s * len(first.bodies)
+    )
+    request = documents.TaskRequest(id="a", wait_ms=20_000)
+    await Failover([first, second]).call("task", request, Modified, timeout_s=5, wait_s=20)
+    assert b'"wait_ms":%d}' % wait_ms in second.bodies[0]
+
+
+def test_failure_detector_lengthens_timeouts_for_a_while_within_the_deadline(monkeypatch):
+    now_s, detector = 0.0, FailureDetector()
+    monkeypatch.setattr("raftq.transport.failure_detector.monotonic", lambda: now_s)
+    assert detector.timeout_s(1.0, left_s=60) == 1.0
+    for _ in range(6):
+        detector.note_failure()
+    assert [detector.timeout_s(1.0, left_s) for left_s in (60, 8, 2)] == [8.0, 2.0, 1.0]
+    now_s = 41.0
+    assert detector.timeout_s(1.0, left_s=60) == 1.0

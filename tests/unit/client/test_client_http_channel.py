@@ -12,6 +12,7 @@ import pytest
 import raftq
 from raftq.transport import http
 from raftq.transport.event_loop import monotonic
+from raftq.transport.failure_detector import FailureDetector
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import parse_urls
 
@@ -300,3 +301,16 @@ async def test_http_channel_hints_at_client_cert_on_tls_disconnect(end, monkeypa
     with pytest.raises(raftq.ConnectionLost, match="RAFTQ_CERT"):
         await send(channel)
     await channel.close()
+
+
+@pytest.mark.asyncio
+async def test_http_channel_gives_up_a_node_that_answers_no_ping(monkeypatch):
+    monkeypatch.setattr(http, "QUIET_S", 0.001)
+    monkeypatch.setattr(http, "PONG_S", 0.001)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        (address,) = parse_urls(f"http://127.0.0.1:{silent.getsockname()[1]}")
+        channel = HttpChannel(address, detector=FailureDetector())
+        with pytest.raises(raftq.ConnectionLost) as raised:
+            await asyncio.wait_for(channel.send("modify", b"{}", 3_600), TIMEOUT_S)
+        await channel.close()
+    assert raised.value.maybe_applied

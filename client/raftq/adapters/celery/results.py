@@ -25,11 +25,11 @@ from raftq.adapters.celery.layout import (
 )
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.names import doc_id
-from raftq.adapters.retries import retry_until_resolved
 from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import run_on
 from raftq.errors import OutcomeUnknown, TooLarge
+from raftq.worker.outages import retry_until_resolved
 
 R = TypeVar("R")
 

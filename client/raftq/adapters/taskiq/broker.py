@@ -21,12 +21,12 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqMessage
 from raftq.adapters.deliveries import Deliveries
 from raftq.adapters.names import function_header
 from raftq.adapters.queue_order import configure_priority_order
-from raftq.adapters.retries import retry_until_resolved
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.taskiq.run_tracker import RunTracker
 from raftq.adapters.taskiq.ticks import TICK_LABEL, SentTicks, Tick
 from raftq.model.tasks import Insert, Task
 from raftq.wire.durations import Duration, duration_s
+from raftq.worker.outages import retry_until_resolved
 
 WAIT_S: Final = 20  # how long one claim waits for a task
 # Delay of a task that is released because this worker does not know its function.

@@ -11,9 +11,9 @@ from taskiq.scheduler.scheduled_task import ScheduledTask
 
 from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.adapters.names import doc_id
-from raftq.adapters.retries import retry_until_resolved
 from raftq.client.async_client import AsyncClient
 from raftq.model.tasks import Insert
+from raftq.worker.outages import retry_until_resolved
 
 TICK_LABEL: Final = "raftq_tick"
 MINUTE_S: Final = 60

@@ -21,6 +21,7 @@ import secrets
 from collections.abc import Collection, Container
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -35,6 +36,7 @@ from raftq.jobs.scheduling.schedule import Schedule
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
 from raftq.worker.exceptions import Reject
+from raftq.worker.outages import through_outages
 
 SCHEDULES: Final = "/schedules"
 # A schedule that no worker's code has any more is deleted after this time. The delay is needed because during a deploy
@@ -216,7 +218,9 @@ class ScheduleRunner:
         if not schedule.last_job:
             return None
         assert self._client is not None
-        jobs = await self._client.tasks(id=schedule.last_job)
+        jobs = await through_outages(
+            self._client, partial(self._client.tasks, id=schedule.last_job)
+        )
         return next((job for job in jobs if job.queue == schedule.queue), None)
 
 

@@ -1,10 +1,18 @@
-"""Retry a mutating call until its outcome is known."""
+"""The retry policy for the requests that a worker makes while it holds a lease: retry until a node responds.
+
+A timeout says nothing about the lease, because the cluster extends leases after an outage. Giving up would discard work
+that is done, and repeat it. If the lease is lost, the next renewal says so, and the worker cancels the caller.
+
+``leases`` and ``commits`` follow the same rule in loops of their own, because they also split batches and handle a full
+store.
+"""
 
 import logging
 from collections.abc import Callable, Coroutine
 from itertools import count
 from typing import Any, Final, TypeVar
 
+from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
@@ -13,7 +21,7 @@ R = TypeVar("R")
 
 RETRY_BACKOFF: Final = Backoff(0.1, 5.0)
 
-_log = logging.getLogger("raftq.adapters")
+_log = logging.getLogger("raftq.worker")
 
 
 async def retry_until_resolved(
@@ -44,3 +52,8 @@ async def retry_until_resolved(
             _log.warning("retrying %s: %s", description, error)
         await clock.sleep(RETRY_BACKOFF.delay_s(tries))
     raise AssertionError("unreachable: count() is infinite")
+
+
+async def through_outages(client: AsyncClient, call: Callable[[], Coroutine[Any, Any, R]]) -> R:
+    """Like :func:`retry_until_resolved`, for a call of ``client`` that is harmless to repeat, such as a read."""
+    return await retry_until_resolved(client.clock, "a request", lambda _key: call())
