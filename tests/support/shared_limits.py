@@ -32,6 +32,7 @@ WITH_SHARE: Final = {
     "service.events.tally.MAX_QUEUES": "test_statistics_keep_queue_of_quiet_prefix",
     "service.events.window.MAX_TRACKED_PREFIXES": "test_event_window_keeps_events_of_quiet_prefix_beside_busy_one",
     "service.workers.MAX_WORKERS": "test_workers_keeps_other_team_beside_many_names",
+    "service.workers.MAX_ENDED": "test_workers_keeps_other_team_beside_many_ended_ones",
     "service.workers.MAX_NAMES": "test_workers_lists_other_team_beside_claims_with_many_queues",
 }
 # Limits that all teams share, without a share for each -> words from their known limitation in SECURITY.md.

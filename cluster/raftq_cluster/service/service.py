@@ -56,6 +56,7 @@ from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.storage_quotas import StorageQuotas
 from raftq_cluster.service.waiters import Waiters
+from raftq_cluster.service.workers import is_process
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
 MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
@@ -102,7 +103,10 @@ class Service:
         self._feed = EventFeed(self.quotas.readers, self._history)
         self.collector: Final = Collector(backend)
         # See ``self.cluster()``.
-        self.warning_sources: list[Callable[[], Iterable[str]]] = [self.storage.warnings]
+        self.warning_sources: list[Callable[[], Iterable[str]]] = [
+            self.storage.warnings,
+            self._waiters.workers.warnings,
+        ]
         self.temporary_folder: Path | None = None  # for large files; None means the system's
         self._stopping = False
         self._next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
@@ -349,14 +353,13 @@ class Service:
         return self._backend.status()
 
     def cluster(self) -> Status:
-        """Return :meth:`status` with this node's addresses, workers and warnings added."""
+        """Return :meth:`status` with this node's addresses and warnings added."""
         status = self._backend.status()
         warnings, load = self._own_warnings(), self._backend.load()
         members = tuple(
             member._replace(
                 http=self._http,
                 text=self._text,
-                workers=self._waiters.workers.statuses(),
                 warnings=warnings,
                 memory_bytes=load.memory_bytes,
                 value_file_bytes=load.value_file_bytes,
@@ -387,11 +390,17 @@ class Service:
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the known workers, each with the id of the node that it polls; "" for a worker that has ended."""
-        node_of: dict[WorkerStatus, str] = {}
-        for member in self.cluster().members:
-            for worker in member.workers:
-                node_of.setdefault(worker, "" if worker.ended_at else member.id)
-        return [(node, worker) for worker, node in node_of.items()]
+        status = self._backend.status()
+        latest: dict[object, tuple[str, WorkerStatus]] = {}
+        for member in status.members:
+            is_local = member.id == status.node
+            for worker in self._waiters.workers.statuses() if is_local else member.workers:
+                # After a failover, two nodes list the same process.
+                is_running = not worker.ended_at and is_process(worker.name)
+                key = (worker.name, worker.queues) if is_running else worker
+                if key not in latest or latest[key][1].last_seen_at < worker.last_seen_at:
+                    latest[key] = "" if worker.ended_at else member.id, worker
+        return list(latest.values())
 
     async def can_commit(self) -> bool:
         """Return whether the cluster can commit a write now, by writing an empty entry. Success is cached for 1 s."""

@@ -11,7 +11,7 @@ Nodes exchange their lists of workers. Each node also relays the ended workers o
 loses its own list when it restarts.
 
 A token that fills the table loses its own oldest workers. The list that nodes exchange has no tokens, so it is shared
-out by prefix.
+out by prefix. If a running worker is missing for either reason, the node has a warning.
 
 A client's name gives its host, process id and release: "vm-1.4711.0123abcd" or, with a release,
 "vm-1.4711.0123abcd+2.4.1". The ``raftq`` command calls itself "ada@vm-1".
@@ -25,16 +25,20 @@ from typing import Final
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.patterns import prefix_of
-from raftq_cluster.service.fair_lru import FairLru
+from raftq_cluster.service.fair_lru import FairLru, K
 
-MAX_WORKERS: Final = 1_000
+MAX_WORKERS: Final = 5_000  # more than the default ``max_connections``
+MAX_ENDED: Final = 1_000  # ended workers in the list, of all nodes together
 _NAMES_PER_WORKER: Final = 200  # a worker whose claims name more queues counts as several
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day
 EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of workers
 MAX_CLAIMS: Final = 8  # claims remembered for each worker; a Celery worker has several at once
-# Total number of queue names in the list of workers, limited because it is sent to the other nodes every second.
+# Queue names in the list of workers, which is sent to the other nodes every second. Equal sets of queues count once.
 MAX_NAMES: Final = 5_000
+WARNING_MS: Final = (
+    60_000  # how long the warning lasts; a missing worker claims again within this time
+)
 _parse_name: Final = re.compile(
     r".*@(?P<host_of_user>.+)"  # USER@HOST
     r"|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?"  # HOST.PID.RANDOM+RELEASE
@@ -77,6 +81,7 @@ class Workers:
         self._shares = FairLru[tuple[str, str]](MAX_WORKERS * _NAMES_PER_WORKER)
         self._since_elsewhere: dict[str, int] = {}  # cached start times that other nodes report
         self._refreshed_ms = 0  # when that cache was refreshed
+        self._incomplete_until_ms = 0
 
     def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool, tenant: str) -> Wait:
         """Record that a worker begins to wait. Set ``closed_ms`` of the result when the wait closes.
@@ -94,7 +99,8 @@ class Workers:
         self._known[tenant, name] = worker
         names = max(_NAMES_PER_WORKER, sum([len(each.queues) for each in worker.waits]))
         for key in self._shares.use(tenant, (tenant, name), names):
-            del self._known[key]
+            if any(each.closed_ms is None for each in self._known.pop(key).waits):
+                self._incomplete_until_ms = self._now_ms() + WARNING_MS
         return wait
 
     def _first_seen_ms(self, name: str, previous: _Worker | None) -> int:
@@ -125,13 +131,20 @@ class Workers:
         ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
         # Other nodes relay each other's ended workers, and those of this node.
         listed = dict.fromkeys([*self._local_statuses(), *ended])
-        if sum([len(status.queues) for status in listed]) > MAX_NAMES:
-            shares = FairLru[WorkerStatus](MAX_NAMES)
-            for status in list(reversed(listed)):
-                prefix = prefix_of(min(status.queues, default=""))
-                for dropped in shares.use(prefix, status, len(status.queues)):
-                    del listed[dropped]
+        by_end = sorted((it for it in listed if it.ended_at), key=lambda it: it.ended_at)
+        for status in _evicted([(it, it.queues, 1) for it in by_end], MAX_ENDED):
+            del listed[status]
+        sets = reversed(dict.fromkeys(status.queues for status in listed))
+        if dropped := _evicted([(it, it, len(it)) for it in sets], MAX_NAMES):
+            if any(it.queues in dropped and not it.ended_at for it in listed):
+                self._incomplete_until_ms = self._now_ms() + WARNING_MS
+            return [status for status in listed if status.queues not in dropped]
         return list(listed)
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning if running workers were recently left out."""
+        if self._now_ms() < self._incomplete_until_ms:
+            yield f"the list of workers is incomplete: a node lists {MAX_WORKERS} workers and {MAX_NAMES} queues"
 
     def _local_statuses(self) -> Iterator[WorkerStatus]:
         now_ms = self._now_ms()
@@ -149,6 +162,14 @@ class Workers:
                     queues=queues,
                     ended_at=worker.ended_ms,
                 )
+
+
+def _evicted(items: Iterable[tuple[K, tuple[str, ...], int]], max_weight: int) -> set[K]:
+    """Return the keys that exceed their prefix's share. An item is (key, queues, weight); the oldest comes first."""
+    shares, evicted = FairLru[K](max_weight), set[K]()
+    for key, queues, weight in items:
+        evicted.update(shares.use(prefix_of(min(queues, default="")), key, weight))
+    return evicted
 
 
 def is_process(name: str) -> bool:

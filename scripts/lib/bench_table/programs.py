@@ -87,6 +87,7 @@ PROGRAMS = (
     Program("three-wait", "long_poll.py"),
     Program("three-failover", "failover.py"),
     Program("five-failover", "failover.py", ("--nodes", "5")),
+    Program("many-workers", "many_workers.py"),
     Program("three-paused", "failover.py", ("--pause",)),
     Program("five-paused", "failover.py", ("--nodes", "5", "--pause")),
     Program("large-state", "large_state.py", is_long=True),

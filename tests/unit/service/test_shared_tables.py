@@ -1,10 +1,11 @@
 """A team that fills one of the node's tables evicts only its own entries."""
 
 from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.core import events as ev
 from raftq_cluster.service.events.rates import WorkRates
 from raftq_cluster.service.events.tally import MAX_QUEUES
-from raftq_cluster.service.workers import MAX_NAMES, MAX_WORKERS, Workers
+from raftq_cluster.service.workers import MAX_ENDED, MAX_NAMES, MAX_WORKERS, Workers
 
 NOW_MS = 1_700_000_000_000
 
@@ -33,6 +34,26 @@ def test_workers_keeps_other_team_beside_many_names() -> None:
     for number in range(MAX_WORKERS + 5):
         workers.begin(f"blog-{number}", ("/blog/a",), is_busy=False, tenant="blog")
     assert (of_shop(workers), len(workers.statuses())) == ([("/shop/mail",)], MAX_WORKERS)
+    assert "incomplete" in next(workers.warnings())
+
+
+def test_workers_keeps_other_team_beside_many_ended_ones() -> None:
+    ended = [WorkerStatus(f"blog-{n}", 0, 0, ("/blog/a",), NOW_MS) for n in range(MAX_ENDED)]
+    workers = workers_with_shop(WorkerStatus("ended", 0, 0, ("/shop/sms",), NOW_MS - 1), *ended)
+    assert (len(of_shop(workers)), len(workers.statuses())) == (2, 1 + MAX_ENDED)
+
+
+def test_workers_publishes_2000_workers_with_one_copy_of_their_queues() -> None:
+    workers, queues = workers_with_shop(), tuple(f"/shop/{number}" for number in range(40))
+    for number in range(1_999):
+        workers.begin(f"worker-{number}", queues, is_busy=False, tenant="shop")
+    data = encode_workers(workers.statuses())
+    assert list(decode_workers(data)) == workers.statuses()
+    assert (len(workers.statuses()), data.count(b"/shop/39"), [*workers.warnings()]) == (
+        2_000,
+        1,
+        [],
+    )
 
 
 def test_workers_keeps_worker_whose_name_another_token_uses() -> None:

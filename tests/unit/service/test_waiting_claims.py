@@ -122,8 +122,9 @@ async def test_workers_merges_queues_of_several_claims(node):
 
 async def test_workers_bounds_reported_queue_names(node):
     for number in range(MAX_NAMES // 64 + 1):
-        node.wait(*[f"/{name}" for name in range(64)], claimant=f"worker-{number}")
+        node.wait(*[f"/{number}/{name}" for name in range(64)], claimant=f"worker-{number}")
     assert len(node.service.workers()) == MAX_NAMES // 64
+    assert "incomplete" in node.service.cluster().warnings[0]
 
 
 # --- waking -----------------------------------------------------------------------------------------

@@ -12,11 +12,10 @@ import asyncio
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, cast
 from uuid import UUID, uuid4
 
 import structlog
-from msgspec import MsgspecError, msgpack
 
 from raftq_cluster.backends.api import (
     NO_LIMIT,
@@ -29,6 +28,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import connect
+from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.config import StartError
 from raftq_cluster.version import VERSION
 
@@ -65,7 +65,6 @@ WITH published AS (
     WHERE (max_value_bytes, is_full, full_prefixes) <> ($1, $2, $3))
 SELECT {no_wait}, (SELECT reason FROM {schema}.rejected ORDER BY key DESC LIMIT 1)
 """
-_decode_workers: Final = msgpack.Decoder(tuple[WorkerStatus, ...]).decode
 _log = structlog.get_logger(__name__)
 
 
@@ -167,7 +166,7 @@ class Peers:
             version=VERSION,
             applied=self._reader.applied(),
             reads_format=self._reads_format,
-            workers=(),  # ``Service.cluster`` adds these and the warnings
+            workers=(),  # the service adds these and the warnings
             warnings=(),
             max_stored_bytes=self.max_stored_bytes,
             silent_ms=0,
@@ -231,7 +230,7 @@ class Peers:
             VERSION,
             self._reader.applied(),
             self._reads_format,
-            msgpack.encode(tuple(self.workers())),
+            encode_workers(self.workers()),
             list(self.warnings()),
             self.max_stored_bytes,
         )
@@ -240,7 +239,9 @@ class Peers:
         )
         if (rows := await self._try_fetch(sql, *own_row)) is not None:
             peers = map(Peer._make, rows)
-            self.others = [peer._replace(workers=_workers_of(peer.workers)) for peer in peers]
+            self.others = [
+                peer._replace(workers=decode_workers(cast(bytes, peer.workers))) for peer in peers
+            ]
 
     async def _update_limits(self) -> None:
         sql = _UPDATE_LIMITS.format(schema=self._database.schema, no_wait=_NO_WAIT)
@@ -292,10 +293,3 @@ class Peers:
         is_index = payload.isdigit() and len(payload) <= _MAX_INDEX_DIGITS
         if not is_index or int(payload) > self._reader.applied():
             self._was_notified.set()
-
-
-def _workers_of(data: Any) -> tuple[WorkerStatus, ...]:
-    try:
-        return _decode_workers(data)
-    except MsgspecError:  # written by a newer version
-        return ()

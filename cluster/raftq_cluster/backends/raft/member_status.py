@@ -21,6 +21,7 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import StatusUpdate
+from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.core.rules import FIRST
 from raftq_cluster.version import VERSION
 
@@ -162,7 +163,7 @@ class MemberStatuses:
                 "full": self.is_full,
                 "disk_stalled": self.disk_stalled,
                 "lost_commits": self.has_lost_commits,
-                "workers": self._workers(),
+                "workers": encode_workers(self._workers()),
                 "sync_ms": list(self.sync_times),
                 "storage": list(self.storage),
                 "up_ms": self._up_ms(),
@@ -218,7 +219,7 @@ class MemberStatuses:
             disk_stalled=fields.get("disk_stalled") is True,
             has_lost_commits=fields.get("lost_commits") is True,
             at_s=self._monotonic(),
-            workers=_field(fields, "workers", tuple[WorkerStatus, ...], ()),
+            workers=decode_workers(_field(fields, "workers", bytes, b"")),
             up_ms=up_ms if isinstance(up_ms, int) else None,
             sync_times=_field(fields, "sync_ms", SyncTimes, SyncTimes()),
             storage=_field(fields, "storage", StorageUse, StorageUse()),

@@ -1,0 +1,35 @@
+"""Encode the list of workers that a node publishes each second. Workers of one app share one copy of their queues."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import MsgspecError, msgpack
+
+from raftq_cluster.backends.api import WorkerStatus
+
+# The sets of queues, and the fields of each ``WorkerStatus`` with the position of its set.
+_decode: Final = msgpack.Decoder(
+    tuple[list[tuple[str, ...]], list[tuple[str, int, int, int, int]]]
+).decode
+
+
+def encode_workers(workers: Iterable[WorkerStatus]) -> bytes:
+    """Return the workers as MessagePack."""
+    sets: dict[tuple[str, ...], int] = {}
+    rows = [
+        (name, since, seen_at, sets.setdefault(queues, len(sets)), ended_at)
+        for name, since, seen_at, queues, ended_at in workers
+    ]
+    return msgpack.encode((list(sets), rows))
+
+
+def decode_workers(data: bytes) -> tuple[WorkerStatus, ...]:
+    """Return the workers in their order; none if a later version has sent another shape."""
+    try:
+        sets, rows = _decode(data)
+        return tuple(
+            WorkerStatus(name, since, seen_at, sets[position], ended_at)
+            for name, since, seen_at, position, ended_at in rows
+        )
+    except (MsgspecError, ValueError, IndexError):
+        return ()
