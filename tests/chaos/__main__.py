@@ -115,7 +115,7 @@ class Run:
                 say(f"round {number} of {options.rounds}")
                 self._round = Round(number, options.seed, cluster, self._folder, say, self.timeline)
                 self.results.append(self._round.result)
-                await self._round.run(faults, round_s, alone=options.alone)
+                await self._round.run(faults, round_s, alone=options.alone or number % 2 == 0)
 
 
 def _usage_error(options: Options) -> str:

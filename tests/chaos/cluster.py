@@ -315,6 +315,12 @@ class ChaosCluster:
                 await asyncio.to_thread(node.disk.put_away)
         await self.start_all()
 
+    def text_addresses(self) -> list[str]:
+        """Return the address of each node. The last is followed by those at which nodes may join, with commas."""
+        *first, last = [self.address(id_, TEXT) for id_ in self.nodes]
+        spare = ["{}:{}".format(*self.network.client_address(place, TEXT)) for place in self._free]
+        return [*first, ",".join([last, *spare])]
+
     def text_url(self) -> str:
         """The client's address of all nodes."""
         return "raftq://" + ",".join(self.address(id_, TEXT) for id_ in self.nodes)

@@ -37,7 +37,9 @@ GUARANTEES: Final = (
     Guarantee("Integer ids are unique", "integer ids", ("duplicate integer id", "integer id decreased")),
     Guarantee("All replicas have the same state", "state comparisons", ("replicas differ",)),
     Guarantee("The cluster recovers when faults are healed", "recoveries", ("no progress",)),
-    Guarantee("A majority stays available (only with --alone)", "single faults", ("unavailable",)),
+    Guarantee("Writes resume within 10 s of a failover", "single faults", ("unavailable",)),
+    Guarantee("No call of an App fails under a single fault", "calls under faults", ("call failed", "call paused")),
+    Guarantee("Work on a healthy worker runs once", "jobs and steps", ("repeated work",)),
     Guarantee("A backup can be restored (only with fault restore)", "restores", ("restore failed",)),
     # This one also takes the findings of any kind that is not listed, so that none is dropped.
     Guarantee("No node crashes or responds with an internal error", "node starts",

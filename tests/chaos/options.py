@@ -9,6 +9,7 @@ import time
 from typing import Final, NamedTuple
 
 ROUND_S: Final = 40.0  # of faults; healing and checking come after it
+OUTAGE_S: Final = 40.0
 NO_FAULTS: Final = "none"
 
 FAULT_GROUPS: Final = {
@@ -22,6 +23,8 @@ FAULT_GROUPS: Final = {
     },
     "network": {
         "slow": "add latency, packet loss and a bandwidth limit",
+        "delay": "make round trips take 80 or 150 ms, and then kill a node",
+        "bandwidth": "limit all links to 20 Mbit/s, and send a large request",
         "half_open": "kill a node behind a partition, which leaves half-open connections",
     },
     "processes": {
@@ -29,6 +32,7 @@ FAULT_GROUPS: Final = {
         "kill_minority": "kill as many nodes at once as the cluster tolerates",
         "pause": "freeze a node with SIGSTOP for longer than an election",
         "restart_all": "kill or stop all nodes at once",
+        "outage": f"kill a majority or all nodes for {OUTAGE_S:g} seconds",
         "rolling_restart": "restart the nodes one at a time with SIGTERM",
     },
     "disks": {
@@ -64,6 +68,9 @@ POSTGRES_FAULT_GROUPS: Final = {
         "crash_primary": "stop the primary without a checkpoint, and restart it",
         "stop_standby": "stop the synchronous standby for up to 9 seconds",
         "promote": "destroy the primary, promote the standby, and add a new one",
+        "lose_primary": "like promote, but the old primary's address goes silent",
+        "outage": f"stop the primary for {OUTAGE_S:g} seconds",
+        "isolate_node": "cut one node off from the database for 9 seconds",
         "kill_node": "kill a node with SIGKILL, and restart it",
     },
 }
@@ -71,7 +78,9 @@ POSTGRES_FAULT_GROUPS: Final = {
 _DESCRIPTION: Final = f"""\
 Start a cluster of real raftqd processes on this machine, inject faults while
 clients of every protocol use it, and check raftq's guarantees against the
-history of their requests.
+history of their requests. An application with default settings runs jobs,
+workflows and streams meanwhile, and must not notice a single network or crash
+fault.
 
 A run consists of rounds of up to {ROUND_S:g} seconds. After each round, all faults are
 healed and the checks run. The report ends with one line for each guarantee,
@@ -174,7 +183,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--seed", type=int, default=time.time_ns() % 2**32,
         help="seed of the fault schedule (default: random)")  # fmt: skip
     add("--alone", action="store_true",
-        help="inject one fault at a time, and check that the majority stays available")  # fmt: skip
+        help="inject one fault at a time in all rounds, not only in every second one")  # fmt: skip
     add("--proxies", action="store_true", help="use TCP proxies even as root")
     add("--round", type=int, default=0, metavar="N", help="run only round N of the schedule")
     add("--mutant", default="", metavar="NAME",

@@ -1,7 +1,7 @@
 """``scripts/chaos --backend postgres``: nodes on a primary with a synchronous standby, under one fault at a time.
 
-All connections go through a proxy, which plays the virtual address that a failover tool moves to the new primary. The
-last node and one of the SQL clients connect through PgBouncer.
+Connections go through a proxy, which plays the virtual address that a failover tool moves to the new primary. The last
+node and one of the SQL clients connect through PgBouncer. The first node lists both servers instead, each behind a proxy.
 """
 
 import asyncio
@@ -14,12 +14,14 @@ from typing import Any, Final
 
 import asyncpg
 
+from free_ports import free_address
 from raftq_cluster.backends.postgres import schema
 from tests.chaos import records
+from tests.chaos.application import Application
 from tests.chaos.availability import Span, gaps
 from tests.chaos.load import Load
 from tests.chaos.networks.api import HTTP
-from tests.chaos.options import Options
+from tests.chaos.options import OUTAGE_S, Options
 from tests.chaos.rounds import Result
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import DONE
@@ -31,6 +33,11 @@ from tests.support.postgres.server import FAST, PostgresServer
 from tests.support.processes.node import NodeProcess
 
 RECOVERY_S: Final = 90.0  # from the end of a fault until the standby streams and every node writes
+PROMOTION_S: Final = 10.0  # from a promotion until every node writes
+# The faults that an application must not notice. During the others, calls may fail until every node writes again.
+HIDDEN: Final = frozenset(
+    {"cut_connections", "terminate", "restart_pooler", "isolate_node", "kill_node"}
+)
 _SETTINGS: Final = {**FAST, "synchronous_standby_names": "*", "wal_keep_size": "256MB"}
 _HAS_CAUGHT_UP: Final = """
 SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync' AND state = 'streaming' AND flush_lsn >= $1::text::pg_lsn
@@ -52,16 +59,31 @@ async def _query(server: PostgresServer, sql: str, *values: Any) -> Any:
 class Deployment:
     """The servers, the pooler and the nodes. Each fault is a method with its name, and heals itself."""
 
-    def __init__(self, folder: Path, proxy: CuttingProxy, node_count: int) -> None:
+    def __init__(self, folder: Path, proxies: list[CuttingProxy], node_count: int) -> None:
         self.primary, self.standby = PostgresServer(dict(FAST)), PostgresServer(dict(_SETTINGS))
-        self.proxy = proxy
+        self._proxies = proxies
+        self.proxy = proxy = proxies[0]
+        self._hosts = proxies[1:]  # of the primary and of the standby
+        self.promoted_s = 0.0
+        hosts = ",".join(f"127.0.0.1:{host.port}" for host in self._hosts)
         self.pooler = Pooler(folder, proxy.port)
         self.dsn = f"postgresql://raftq@127.0.0.1:{proxy.port}/postgres"
         self.node_starts = 0
         self.nodes: dict[str, NodeProcess] = {}
         for number in range(1, node_count + 1):
-            route = (self.pooler.dsn, "--postgres-poll") if number == node_count else (self.dsn,)
-            flags = ("--backend", "postgres", "--node-id", f"n{number}", "--postgres-dsn", *route)
+            dsn = f"postgresql://raftq@{hosts}/postgres" if number == 1 else self.dsn
+            route = (self.pooler.dsn, "--postgres-poll") if number == node_count else (dsn,)
+            # The application keeps its URL, so the port must outlast a restart.
+            flags = (
+                "--text",
+                free_address(),
+                "--backend",
+                "postgres",
+                "--node-id",
+                f"n{number}",
+                "--postgres-dsn",
+                *route,
+            )
             self.nodes[f"n{number}"] = NodeProcess(folder / f"n{number}", *flags)
 
     def address(self, node: str, door: str) -> tuple[str, int]:
@@ -94,11 +116,16 @@ class Deployment:
 
     async def _add_standby(self) -> None:
         """Point the proxy at the primary, and make the standby a copy of it."""
-        self.proxy.server_port = self.primary.port
+        self.proxy.server_port = self._hosts[0].server_port = self.primary.port
         copy = ("--pgdata", str(self.standby.folder / "data"), "--write-recovery-conf")
         options = ("--checkpoint=fast", "--no-sync", "--dbname", self.primary.dsn)
         await asyncio.to_thread(self.standby.run, "pg_basebackup", *copy, *options)
         await asyncio.to_thread(self.standby.start)
+        self._hosts[1].server_port = self.standby.port
+
+    def _hang_up(self) -> None:
+        for proxy in self._proxies:
+            proxy.hang_up()
 
     async def recover(self) -> None:
         """Wait until the standby has all that the primary has now, and every node has acknowledged a write."""
@@ -110,18 +137,20 @@ class Deployment:
             while (await speaker.call(name, "forget", request)).status != DONE:
                 await asyncio.sleep(0.2)
         await speaker.close()
+        self._hosts[1].ignores = False
 
     # --- the faults -----------------------------------------------------------------------------
 
     async def cut_connections(self, chance: Random) -> None:
         for _ in range(5):
-            self.proxy.hang_up()
+            self._hang_up()
             await asyncio.sleep(chance.random())
 
     async def blackhole(self, _chance: Random) -> None:
-        self.proxy.fall_silent()
+        for proxy in self._proxies:
+            proxy.fall_silent()
         await asyncio.sleep(9)
-        self.proxy.hang_up()  # TCP keepalive would end PgBouncer's connections, but much later
+        self._hang_up()  # TCP keepalive would end PgBouncer's connections, but much later
 
     async def terminate(self, chance: Random) -> None:
         for _ in range(30):
@@ -147,7 +176,27 @@ class Deployment:
         self.primary, self.standby = self.standby, PostgresServer(dict(_SETTINGS))
         self.proxy.server_port = self.primary.port  # for a moment, clients reach a standby
         assert await _query(self.primary, "SELECT pg_promote(true, 60)")
+        self.promoted_s = time.monotonic()
+        self._hosts.reverse()
         await self._add_standby()
+
+    async def lose_primary(self, chance: Random) -> None:
+        self._silence_primary()  # until ``recover`` has seen the writes
+        await self.promote(chance)
+
+    def _silence_primary(self) -> None:
+        self._hosts[0].ignores = True
+        self._hosts[0].fall_silent()
+
+    async def isolate_node(self, _chance: Random) -> None:
+        self._silence_primary()
+        await asyncio.sleep(9)
+        self._hosts[0].ignores = False
+
+    async def outage(self, _chance: Random) -> None:
+        await asyncio.to_thread(self.primary.crash)
+        await asyncio.sleep(OUTAGE_S)
+        await asyncio.to_thread(self.primary.start)
 
     async def kill_node(self, chance: Random) -> None:
         node = chance.choice(list(self.nodes.values()))
@@ -176,8 +225,8 @@ class PostgresRun:
         names = options.fault_names()
         # The faults follow each other in shuffled cycles, so that a short run has as many kinds as possible.
         schedule = [name for _ in range(10_000) for name in chance.sample(names, len(names))]
-        async with CuttingProxy(0) as proxy:
-            deployment = Deployment(self._folder, proxy, options.nodes)
+        async with CuttingProxy(0) as proxy, CuttingProxy(0) as one, CuttingProxy(0) as other:
+            deployment = Deployment(self._folder, [proxy, one, other], options.nodes)
             sampling = asyncio.create_task(self._timeline.sample(lambda: deployment.nodes))
             try:
                 await deployment.start()
@@ -200,13 +249,16 @@ class PostgresRun:
         result, spans = Result(number, load.broken, attempts=load.attempts), list[Span]()
         self._results.append(result)
         await load.begin()
-        end_s = time.monotonic() + self._options.minutes * 60 / self._options.rounds
-        while time.monotonic() < end_s and not result.broken:
-            await asyncio.sleep(1 + chance.random())
-            if schedule:
-                name, began_ns = schedule.pop(), time.monotonic_ns()
-                await self._inject(name, deployment, chance, result)
-                spans.append(Span(began_ns, time.monotonic_ns(), name))
+        application, log = Application(), self._folder / f"shop-{number}.log"
+        addresses = ["{}:{}".format(*node.text) for node in deployment.nodes.values()]
+        async with application.running(log, load.prefix, addresses, result.broken):
+            end_s = time.monotonic() + self._options.minutes * 60 / self._options.rounds
+            while time.monotonic() < end_s and not result.broken:
+                await asyncio.sleep(1 + chance.random())
+                if schedule:
+                    name, began_ns = schedule.pop(), time.monotonic_ns()
+                    await self._inject(name, deployment, chance, result)
+                    spans.append(Span(began_ns, time.monotonic_ns(), name))
         await load.finish()
         await load.check()
         result.counts.update(load.evidence())
@@ -214,6 +266,10 @@ class PostgresRun:
         result.counts["undecided"] = len(load.undecided)
         self._timeline.add_round(load.history, spans)
         result.gaps = list(gaps(load.history, spans))
+        excused = [span for span in spans if span.fault not in HIDDEN]
+        result.pauses_s = application.pauses_s(spans)
+        result.counts.update(application.evidence(spans, excused))
+        result.broken += application.findings(spans, excused)
         if result.broken:
             records.write(load.history, self._folder / f"history-{number}.jsonl")
 
@@ -230,6 +286,14 @@ class PostgresRun:
                 is_recovered = True
         result.healed_s = max(result.healed_s, time.monotonic() - healed_s)
         result.counts["recoveries"] += is_recovered
+        if name in {"promote", "lose_primary"}:
+            result.counts["single faults"] += 1
+            took_s = time.monotonic() - deployment.promoted_s
+            self._say(f"    waited {took_s:.1f} s from the promotion for all nodes to write")
+            if took_s > PROMOTION_S:
+                result.broken.append(
+                    f"unavailable: a node did not write for {took_s:.1f} s after {name}"
+                )
         for id_, node in deployment.nodes.items():
             if not node.is_running:
                 result.broken.append(f"node crashed: {id_} after {name}: {node.logs()[-500:]}")

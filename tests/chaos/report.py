@@ -45,19 +45,23 @@ def tables(results: Sequence[Result], seconds: float) -> Iterator[str]:
     attempts = sum((result.attempts for result in results), Counter[tuple[str, str, str]]())
     gaps = sorted((gap for result in results for gap in result.gaps), key=lambda gap: -gap.seconds)
     yield ""
-    yield from _faults(faults, skipped, gaps)
+    yield from _faults(faults, skipped, gaps, results)
     yield ""
     yield from _attempts(attempts, seconds)
     yield ""
     yield from _availability(gaps, results)
 
 
-def _faults(faults: Counter[str], skipped: Counter[str], gaps: Sequence[Gap]) -> Iterator[str]:
-    yield f"{'fault':17}{'injected':>8}{'skipped':>9}   longest write outage"
+def _faults(
+    faults: Counter[str], skipped: Counter[str], gaps: Sequence[Gap], results: Sequence[Result]
+) -> Iterator[str]:
+    yield f"{'fault':17}{'injected':>8}{'skipped':>9}   longest write outage   longest pause of an App"
     for name in sorted(faults.keys() | skipped.keys()):
         longest = max((gap.seconds for gap in gaps if name in gap.faults), default=0.0)
         shown = f"{longest:.1f} s" if longest else f"under {GAP_S:g} s"
-        yield f"{name:17}{faults[name]:>8}{skipped[name]:>9}   {shown}"
+        pause_s = max(result.pauses_s.get(name, 0.0) for result in results)
+        pause = f"{pause_s:.1f} s" if pause_s else "-"
+        yield f"{name:17}{faults[name]:>8}{skipped[name]:>9}   {shown:23}{pause}"
     yield f"{'total':17}{faults.total():>8}{skipped.total():>9}"
 
 

@@ -10,13 +10,15 @@ from typing import Final
 
 from tests.chaos import records
 from tests.chaos.aftermath import Aftermath
+from tests.chaos.application import Application
 from tests.chaos.availability import Gap, Span, gaps
 from tests.chaos.backlog import fill_and_drain
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.disaster import restore_under_clients
-from tests.chaos.faults.context import FaultContext, NoTargetError
+from tests.chaos.faults.context import FaultContext, NoTargetError, ViolationError
 from tests.chaos.faults.schedule import FAULTS, Planned, chance_of
 from tests.chaos.load import BROKEN_S, Load
+from tests.chaos.options import FAULT_GROUPS
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import HARNESS_ERROR
 
@@ -25,7 +27,23 @@ BETWEEN_S: Final = 2.5  # two faults that come one at a time: all is well again
 # One fault leaves a majority: it must serve by then, on a busy machine too. Quiet ones take a second.
 AWAY_S: Final = 10.0
 SLOW_AWAY_S: Final = 18.0  # with all disks slow, a failover takes up to twelve syncs longer
-NOBODY_LEFT: Final = frozenset({"restart_all"})
+NOBODY_LEFT: Final = frozenset({"restart_all", "outage"})
+# The faults that an application must not notice, if they come alone.
+HIDDEN: Final = {
+    *FAULT_GROUPS["partitions"], *FAULT_GROUPS["network"], *FAULT_GROUPS["processes"], "transfer",
+} - NOBODY_LEFT  # fmt: skip
+APART_NS: Final = 2_000_000_000  # faults that are closer count as overlapping
+
+
+def excused_spans(spans: Sequence[Span]) -> list[Span]:
+    """Return the times in which a call may fail: during and just after faults that overlap, or are not ``HIDDEN``."""
+    longer = [span._replace(until_ns=span.until_ns + APART_NS) for span in spans]
+    return [
+        span
+        for span in longer
+        if span.fault not in HIDDEN
+        or sum(it.from_ns < span.until_ns and it.until_ns > span.from_ns for it in longer) > 1
+    ]
 
 
 @dataclass
@@ -41,6 +59,7 @@ class Result:
     gaps: list[Gap] = field(default_factory=list)
     # From when all was healed until what faults had begun was over and every node served.
     healed_s: float = 0.0
+    pauses_s: dict[str, float] = field(default_factory=dict)  # of the application, by fault
 
 
 class Round:
@@ -62,7 +81,7 @@ class Round:
         self._seed = seed
         self._context = FaultContext(cluster, self._note)
         self._spans: list[Span] = []
-        self._is_alone = False  # one fault at a time
+        self._application = Application()
         self._began_ns = time.monotonic_ns()
         of_round, nodes = f"{seed}/{number}", cluster.nodes
         self._load = Load(f"/chaos/{of_round}/", lambda: list(nodes), self._address, of_round,
@@ -86,11 +105,8 @@ class Round:
 
     # --- the phases -----------------------------------------------------------------------------
 
-    async def run(self, planned: Sequence[Planned], round_s: float, *, alone: bool = False) -> None:
-        """Work under faults, heal all, and check the history; in haste once a promise is broken."""
-        await self._load.begin()
-        self._is_alone, counts = alone, self.result.counts
-        if alone:
+    async def _inject_and_heal(self, planned: Sequence[Planned], round_s: float) -> None:
+        if self._context.is_alone:
             strikes = [asyncio.create_task(self._one_by_one(planned), name="faults")]
         else:
             strikes = [
@@ -107,6 +123,17 @@ class Round:
                 await self._context.bring_back(node)
             await self._after.serve()
             self.result.healed_s = time.monotonic() - healed_s
+
+    async def run(self, planned: Sequence[Planned], round_s: float, *, alone: bool = False) -> None:
+        """Work under faults, heal all, and check the history; in haste once a promise is broken."""
+        await self._load.begin()
+        self._context.is_alone, counts = alone, self.result.counts
+        log, addresses = (
+            self._folder / f"shop-{self.result.number}.log",
+            self._cluster.text_addresses(),
+        )
+        async with self._application.running(log, self._load.prefix, addresses, self.result.broken):
+            await self._inject_and_heal(planned, round_s)
         if not self.result.broken:
             await self._after.work(self._load.prefix + "probe")
             counts["recoveries"] = int(bool(self.result.faults) and not self.result.broken)
@@ -151,6 +178,8 @@ class Round:
         try:
             await FAULTS[fault.name](self._context, chance_of(self._seed, fault))
             self.result.faults[fault.name] += 1
+        except ViolationError as error:
+            self.report(str(error))
         except NoTargetError as error:
             self.result.skipped[fault.name] += 1
             self._note(f"fault {fault.number} skipped: {error}")
@@ -166,7 +195,7 @@ class Round:
         result, history = self.result, self._load.history
         result.counts.update(self._load.evidence())
         result.counts["undecided"] = len(self._load.undecided)
-        if self._is_alone:
+        if self._context.is_alone:
             result.counts["single faults"] = sum(
                 count for name, count in result.faults.items() if name not in NOBODY_LEFT
             )
@@ -174,10 +203,19 @@ class Round:
         result.gaps = list(gaps(history, self._spans))
         for gap in result.gaps:
             max_s = SLOW_AWAY_S if "all_disks_slow" in gap.faults else AWAY_S
-            if self._is_alone and gap.seconds > max_s and NOBODY_LEFT.isdisjoint(gap.faults):
+            if (
+                self._context.is_alone
+                and gap.seconds > max_s
+                and NOBODY_LEFT.isdisjoint(gap.faults)
+            ):
                 on = ", ".join(sorted(gap.faults))
                 self.report(
                     f"unavailable: no write was acknowledged for {gap.seconds:.1f} s during {on}"
                 )
+        excused = excused_spans(self._spans)
+        result.pauses_s = self._application.pauses_s(self._spans)
+        result.counts.update(self._application.evidence(self._spans, excused))
+        for finding in self._application.findings(self._spans, excused):
+            self.report(finding)
         if result.broken:
             records.write(history, self._folder / f"history-{result.number}.jsonl")

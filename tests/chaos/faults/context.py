@@ -11,12 +11,16 @@ from tests.chaos.cluster import ChaosCluster, Node
 from tests.chaos.networks.api import Link, Slow
 from tests.support.processes.node import NodeFailedError
 
-HOLD_S: Final = (2.5, 6.0)  # several elections, and longer than most leases
+HOLD_S: Final = (2.5, 8.0)  # several elections; often longer than the timeout of an ``App``
 _STARTS: Final = 3  # a node whose disk was full may not start before it is drained
 
 
 class NoTargetError(Exception):
     """There is nobody whom the fault could hit at the moment."""
+
+
+class ViolationError(Exception):
+    """A fault has seen a guarantee violated. The message is the finding."""
 
 
 class FaultContext:
@@ -26,6 +30,7 @@ class FaultContext:
         self.cluster = cluster
         self.note = note
         self.is_over = asyncio.Event()
+        self.is_alone = False  # one fault at a time
         self.ends_in_disaster = False
         self.backlog: Random | None = None  # if set, the round ends with a backlog
         self._cuts: Counter[Link] = Counter()

@@ -1,9 +1,20 @@
 """Faults of the network: who does not reach whom. Nobody is told: packets vanish, connections stay as they look."""
 
 from random import Random
+from typing import Final
 
-from tests.chaos.faults.context import FaultContext, NoTargetError, both_ways, hold_s
-from tests.chaos.networks.api import CLIENTS, Slow
+import raftq
+from raftq.app import TIMEOUT_S
+from tests.chaos.faults.context import (
+    FaultContext,
+    NoTargetError,
+    ViolationError,
+    both_ways,
+    hold_s,
+)
+from tests.chaos.networks.api import CLIENTS, TEXT, Slow
+
+ADAPT_S: Final = 6.0  # until the nodes have measured a new round-trip time
 
 
 async def split(context: FaultContext, chance: Random) -> None:
@@ -69,6 +80,36 @@ async def slow(context: FaultContext, chance: Random) -> None:
     places = [place] if chance.random() < 0.75 else context.places()
     async with context.slow(dict.fromkeys(places, worse)):
         await context.hold(hold_s(chance))
+
+
+async def delay(context: FaultContext, chance: Random) -> None:
+    """The round trip between any two nodes takes 80 or 150 ms, and a node is killed once the timers have adapted."""
+    async with context.slow(dict.fromkeys(context.places(), Slow(chance.choice((40, 75))))):
+        await context.hold(ADAPT_S)
+        async with context.victim(chance) as node:
+            context.cluster.kill(node.id)
+            await context.hold(2.0)
+            await context.bring_back(node)
+
+
+async def bandwidth(context: FaultContext, _chance: Random) -> None:
+    """Each node can send 20 Mbit/s, and one request occupies the leader's link for 1.4 s."""
+    cluster = context.cluster
+    host, port = cluster.network.client_address(await context.leader_place(), TEXT)
+    inserts = [raftq.Insert("/chaos/large/gc=0", "x" * 175_000)] * (20 // (len(cluster.nodes) - 1))
+    async with (
+        context.slow(dict.fromkeys(context.places(), Slow(rate_kbit=20_000))),
+        raftq.AsyncClient(f"raftq://{host}:{port}", timeout=TIMEOUT_S) as client,
+    ):
+        try:
+            term = (await client.cluster()).term
+            await client.modify(inserts=inserts)
+            await context.hold(2.0)
+            problem = "caused an election" if (await client.cluster()).term > term else ""
+        except raftq.RaftqError as error:
+            problem = f"got {error!r}"
+    if problem and context.is_alone:
+        raise ViolationError(f"call failed: a large request at 20 Mbit/s {problem}")
 
 
 async def half_open(context: FaultContext, chance: Random) -> None:

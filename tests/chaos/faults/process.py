@@ -6,6 +6,7 @@ from random import Random
 from typing import Final
 
 from tests.chaos.faults.context import FaultContext, NoTargetError
+from tests.chaos.options import OUTAGE_S
 
 _AWAY_S: Final = (0.1, 3.0)
 # Longer than an election (1 s) and than most leases (1 s), sometimes than the longest.
@@ -40,6 +41,15 @@ async def restart_all(context: FaultContext, chance: Random) -> None:
             await asyncio.gather(*(context.cluster.stop(node.id) for node in nodes))
         await context.hold(chance.choice((0.0, 0.0, 5.0)))
         await asyncio.gather(*(context.bring_back(node) for node in nodes))
+
+
+async def outage(context: FaultContext, chance: Random) -> None:
+    """A majority or all are killed, and stay away for longer than the default timeouts and leases."""
+    async with context.everybody() as nodes:
+        victims = chance.sample(nodes, chance.choice((len(nodes) // 2 + 1, len(nodes))))
+        context.cluster.kill(*(node.id for node in victims))
+        await asyncio.sleep(OUTAGE_S)  # even beyond the end of the round
+        await asyncio.gather(*(context.bring_back(node) for node in victims))
 
 
 async def rolling_restart(context: FaultContext, chance: Random) -> None:

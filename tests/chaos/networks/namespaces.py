@@ -1,7 +1,8 @@
 """A network of the kernel's: one namespace for each place, pairs of interfaces, a bridge between them.
 
 Cuts and losses are rules of nftables where packets arrive, so they are silent and directed. ``tc netem`` delays packets
-where the kernel has it; elsewhere a token bucket makes a slow line with a queue. Everything is made and removed by this
+where the kernel has it; elsewhere a token bucket makes a slow line with a queue, and a ``DelayLine`` a pure delay.
+Everything is made and removed by this
 program; names carry its process id, and what a killed run has left is removed by the next one.
 """
 
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.chaos.networks.api import CLIENTS, HTTP, TEXT, Link, Slow
+from tests.chaos.networks.delay_line import DelayLine
 
 TOOLS: Final = ("ip", "nft", "tc", "nsenter")
 NAMED: Final = Path("/run/netns")
@@ -43,6 +45,7 @@ class Namespaces:
         self._cuts: set[Link] = set()
         self._slow: dict[str, Slow] = {}
         self._turn = asyncio.Lock()  # one change after the other: tools end in any order
+        self._delay_lines: dict[str, DelayLine] = {}
         self.has_netem = False
 
     async def open(self) -> None:
@@ -150,6 +153,8 @@ class Namespaces:
         line = ("tc", "-n", self._namespace(place), "qdisc")
         with suppress(CommandError):  # there may be none
             await _run(*line, "del", "dev", "eth0", "root")
+        if place in self._delay_lines:
+            self._delay_lines.pop(place).close()
         kind: tuple[str, ...] = ()
         if self.has_netem and (slow.delay_ms or slow.rate_kbit):
             kind = ("netem", "delay", f"{slow.delay_ms}ms", f"{slow.delay_ms // 3}ms")
@@ -164,6 +169,12 @@ class Namespaces:
                 "latency",
                 f"{_QUEUE_MS}ms",
             )
+        elif slow.delay_ms:
+            name, own = f"delay-{place}", self._namespace(place)
+            self._delay_lines[place] = DelayLine(name, slow.delay_ms / 1_000)
+            await _run("ip", "link", "set", name, "netns", own, "up")
+            route = (f"{_NET}0/25", "dev", name, "src", self._hosts[place])  # narrower than eth0's
+            await _run("ip", "-n", own, "route", "add", *route)
         if kind:
             await _run(*line, "add", "dev", "eth0", "root", *kind)
 

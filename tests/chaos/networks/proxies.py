@@ -22,6 +22,7 @@ from tests.chaos.networks.api import CLIENTS, HTTP, TEXT, Link, Slow
 PEER: Final = "peer"
 DOORS: Final = (PEER, HTTP, TEXT)
 _PIECE_BYTES: Final = 1 << 16
+_PIECES_IN_FLIGHT: Final = 64
 _HELLO_S: Final = 5.0
 _LOOPBACK: Final = "127.0.0.1"
 
@@ -160,25 +161,31 @@ class Proxies:
     async def _pump(
         self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        gate = self._gate(link)
-        with suppress(OSError):
-            while piece := await reader.read(_PIECE_BYTES):
-                if held_s := self._held_s(link, len(piece)):
-                    await asyncio.sleep(held_s)
-                await gate.wait()
-                writer.write(piece)
-                await writer.drain()
-        await gate.wait()  # nor does the end of a connection get through a cut
+        """Carry one direction. Pieces queue for the bandwidth, but their delays overlap."""
+        gate, loop = self._gate(link), asyncio.get_running_loop()
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_PIECES_IN_FLIGHT)
 
-    def _held_s(self, link: Link, size: int) -> float:
-        """How long a piece is on its way. A rate is that of the slower end."""
-        held_s = 0.0
-        for place in link:
-            slow = self._slow.get(place)
-            if slow is not None:
-                held_s += slow.delay_ms / 1_000
-                held_s += size * 8 / (slow.rate_kbit * 1_000) if slow.rate_kbit else 0.0
-        return held_s
+        async def read() -> None:
+            with suppress(OSError):
+                while piece := await reader.read(_PIECE_BYTES):
+                    slow = max(self._slow.get(place, Slow()) for place in link)
+                    if slow.rate_kbit:
+                        await asyncio.sleep(len(piece) * 8 / (slow.rate_kbit * 1_000))
+                    await in_flight.put((loop.time() + slow.delay_ms / 1_000, piece))
+            await in_flight.put((0.0, b""))
+
+        async with asyncio.TaskGroup() as group:
+            reading = group.create_task(read())
+            with suppress(OSError):
+                while True:
+                    due_s, piece = await in_flight.get()
+                    await asyncio.sleep(due_s - loop.time())
+                    await gate.wait()  # nor does the end of a connection get through a cut
+                    if not piece:
+                        break
+                    writer.write(piece)
+                    await writer.drain()
+            reading.cancel()
 
 
 async def turns() -> None:

@@ -22,6 +22,7 @@ class CuttingProxy:
         self._tasks: set[asyncio.Task[None]] = set()
         self.cuts = 0
         self.refuses = False
+        self.ignores = False  # whether new connections get no response
         self._is_over = asyncio.Event()
         self._silent: set[asyncio.StreamWriter] = set()
 
@@ -61,6 +62,8 @@ class CuttingProxy:
         assert task is not None
         self._tasks.add(task)
         self._writers.add(writer)
+        if self.ignores:
+            return
         if self.refuses:
             writer.transport.abort()
             return
@@ -108,4 +111,5 @@ class CuttingProxy:
                 self.refuses = self._is_permanent
                 raise ConnectionResetError
             await self._pass(writer, piece)
+        await self._pass(writer, b"")  # a silent connection does not report its end either
         writer.transport.abort()

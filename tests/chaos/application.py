@@ -1,0 +1,114 @@
+"""Run the application of ``shop`` during a round, and check what it has seen.
+
+A call may fail or pause only during an *excused* span: a fault that raftq does not promise to hide.
+"""
+
+import asyncio
+import json
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from tests.chaos.availability import Span
+from tests.checkers.history import HARNESS_ERROR
+from tests.support.processes.node import REPOSITORY, child_environment
+
+# From the enqueue of an empty job to its result. Its producer and its worker may each have to pass two faulty nodes.
+MAX_PAUSE_S: Final = 8.0
+WAIT_S: Final = 90.0  # for the application to start, or to complete its calls; two leases and more
+
+
+class Call(NamedTuple):
+    """A job, a workflow or a stream, from its enqueue to its result. ``error`` is "" on success."""
+
+    kind: str
+    paused_ns: (
+        int  # when the failed calls just before this one began; ``began_ns`` if there are none
+    )
+    began_ns: int
+    ended_ns: int
+    error: str = ""
+    is_retryable: bool = False
+
+    def faults(self, spans: Sequence[Span]) -> set[str]:
+        """Return the faults of the spans that overlap the call."""
+        return {
+            it.fault for it in spans if it.from_ns < self.ended_ns and it.until_ns > self.began_ns
+        }
+
+
+@dataclass
+class Application:
+    """The calls of one round, and how often each job and step has run."""
+
+    calls: list[Call] = field(default_factory=list)
+    runs: Counter[str] = field(default_factory=Counter)
+    exit_code: int | None = 0  # None if it had to be killed
+
+    @asynccontextmanager
+    async def running(
+        self, log: Path, prefix: str, addresses: Sequence[str], findings: Sequence[str]
+    ) -> AsyncIterator[None]:
+        """Run the application during the block. Then let it complete its calls, unless there are ``findings``."""
+        command = (sys.executable, "-m", "tests.chaos.shop", f"{prefix}shop", *addresses)
+        lines = log.with_suffix(".jsonl")
+        with lines.open("ab") as out, log.open("ab") as errors:
+            process = await asyncio.create_subprocess_exec(
+                *command, stdin=subprocess.PIPE, stdout=out, stderr=errors,
+                cwd=REPOSITORY, env=child_environment(),
+            )  # fmt: skip
+        try:
+            async with asyncio.timeout(WAIT_S):
+                while process.returncode is None and not (lines.stat().st_size or findings):
+                    await asyncio.sleep(0.1)
+            yield
+            if not findings:
+                assert process.stdin is not None
+                process.stdin.close()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), WAIT_S)
+                self.exit_code = process.returncode
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+        for kind, *fields in map(json.loads, lines.read_text().splitlines()):
+            if kind == "call":
+                self.calls.append(Call(*fields))
+            else:
+                self.runs.update(fields)
+
+    def findings(self, spans: Sequence[Span], excused: Sequence[Span]) -> Iterator[str]:
+        """Yield the violations. ``spans`` are all faults."""
+        if self.exit_code is None:
+            yield f"no progress: the application still waits {WAIT_S:g} s after healing"
+        elif self.exit_code:
+            yield f"{HARNESS_ERROR}the application exited with code {self.exit_code}"
+        for name, count in self.runs.items():
+            if count > 1:
+                yield f"repeated work: {name} ran {count} times"
+        for call in self.calls:
+            took_s = (call.ended_ns - call.began_ns) / 1e9
+            during = ", ".join(sorted(call.faults(spans))) or "no fault"
+            if call.error and not (call.is_retryable and call.faults(excused)):
+                yield f"call failed: a {call.kind} during {during} got {call.error}"
+            elif call.kind == "job" and took_s > MAX_PAUSE_S and not call.faults(excused):
+                yield f"call paused: a job during {during} took {took_s:.1f} s"
+
+    def evidence(self, spans: Sequence[Span], excused: Sequence[Span]) -> Counter[str]:
+        """Count what could have violated the guarantees."""
+        checked = [call for call in self.calls if call.faults(spans) and not call.faults(excused)]
+        return Counter({"calls under faults": len(checked), "jobs and steps": len(self.runs)})
+
+    def pauses_s(self, spans: Sequence[Span]) -> dict[str, float]:
+        """Return for each fault the longest time that a job took, with the failed attempts that preceded it."""
+        pauses: dict[str, float] = {}
+        for call in self.calls:
+            for fault in call.faults(spans) if call.kind == "job" else ():
+                pauses[fault] = max(pauses.get(fault, 0.0), (call.ended_ns - call.paused_ns) / 1e9)
+        return pauses

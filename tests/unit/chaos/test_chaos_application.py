@@ -1,0 +1,34 @@
+"""Which failures of the application are violations."""
+
+from collections import Counter
+
+import pytest
+from tests.chaos.application import Application, Call
+from tests.chaos.availability import Span
+from tests.chaos.rounds import excused_spans
+
+S = 1_000_000_000
+FAILED = Call("job", S, S, 6 * S, "Unavailable()", is_retryable=True)
+SLOW = Call("job", S, S, 20 * S)
+SPLIT, OUTAGE = Span(0, 5 * S, "split"), Span(0, 40 * S, "outage")
+
+
+@pytest.mark.parametrize(
+    ("call", "spans", "kinds"),
+    [
+        (FAILED, [], ["call failed"]),
+        (FAILED, [SPLIT], ["call failed"]),
+        (SLOW, [SPLIT, Span(8 * S, 9 * S, "kill")], ["call paused"]),
+        (FAILED, [SPLIT, Span(4 * S, 9 * S, "kill")], []),
+        (FAILED, [OUTAGE], []),
+        (FAILED._replace(is_retryable=False), [OUTAGE], ["call failed"]),
+    ],
+)
+def test_findings_excuse_only_outages_and_overlapping_faults(call, spans, kinds):
+    findings = Application([call]).findings(spans, excused_spans(spans))
+    assert [finding.partition(":")[0] for finding in findings] == kinds
+
+
+def test_findings_report_repeated_work_even_after_an_outage():
+    findings = Application(runs=Counter(a=1, b=2)).findings([OUTAGE], [OUTAGE])
+    assert list(findings) == ["repeated work: b ran 2 times"]
