@@ -129,7 +129,7 @@ _NOT_SHARED: Final = """
     history.rows MAX_BINARY_BYTES MAX_PARENTS
     history.search MAX_EXAMINED_ROWS MAX_ATTEMPTS
     history.store MAX_INSERTED_ROWS
-    history.workflows MAX_ENTRIES MAX_ITEMS MAX_NAMES MAX_RETRIES
+    history.workflows MAX_ENTRIES MAX_ITEMS MAX_NAMES MAX_RETRIES MAX_READ_ITEMS
     servers.admission MAX_ANONYMOUS_BODY_BYTES
     servers.connection_limits MAX_REFUSED
     servers.http.batching MAX_BATCHED_BODY_BYTES MAX_BATCH_OPERATIONS
@@ -160,12 +160,13 @@ _NOT_SHARED: Final = """
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES
     service.protocol.task_logs MAX_RESULT_NESTING MAX_CHUNKS
+    service.protocol.timelines MAX_ROWS MAX_VALUE_BYTES
     service.protocol.workflow_status MAX_NAMED
     service.service MAX_QUICK_READ_IDS MAX_LISTED_IDS
     service.storage_quotas MAX_CAPS_SENT
     service.verbs MAX_LOG_PAGE_BYTES
     service.workers MAX_CLAIMS
-    service.workflows MAX_OPEN_CHILDREN MAX_TRIES
+    service.workflows MAX_OPEN_CHILDREN MAX_TRIES MAX_READ_BYTES MAX_READ_ENTRIES MAX_READ_ITEMS
     shards.connection MAX_SILENT_CHECKS
     shards.mover MAX_NAMES
     shards.shard_file MAX_FILE_BYTES MAX_SHARDS MAX_PORT

@@ -128,6 +128,12 @@ class NodeLoop:
         loop: Any = self
         return asyncio.Future(loop=loop)
 
+    def run_in_executor(self, _executor: None, function: Callable[[], Any]) -> asyncio.Future[Any]:
+        """Call a function at once, because tests must not depend on the timing of a thread."""
+        result = self.create_future()
+        result.set_result(function())
+        return result
+
     def get_debug(self) -> bool:
         """Return False: asyncio's debug mode is off."""
         return False

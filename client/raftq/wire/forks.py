@@ -20,6 +20,8 @@ from raftq.wire.command_line import command_line
 from raftq.wire.workflows import Entry, Event, Row
 
 MAX_PREDECESSORS: Final = 100
+# Each search for an obstacle reads the whole journal, and going back before one can reveal another.
+_MAX_SEARCHES: Final = 10
 _FAILURES: Final = (wire.Failed, wire.Stopped)
 
 
@@ -142,7 +144,8 @@ def _open_numbers(entries: Sequence[Entry]) -> set[int]:
 def default_step(entries: Sequence[Entry]) -> int:
     """Return the step at which a workflow has failed or was cancelled, or the last before it at which it can be forked.
 
-    It is one more than the number of steps if the fork can reuse them all.
+    It is one more than the number of steps if the fork can reuse them all. It is 0 if too many obstacles follow from
+    each other.
     """
     rows, count, failed = rows_of(entries), 0, 0
     step, last_failure = len(rows) + 1, 0
@@ -160,10 +163,15 @@ def default_step(entries: Sequence[Entry]) -> int:
             count, failed, last_failure = count + len(entry.commands), 0, 0
         elif entry.outcome == "failed":  # a cancellation may come before the failure is recorded
             failed, last_failure = failed or last_failure, 0
-    step = min(step, failed or step)
-    while found := obstacle(entries, step):
+    return _last_without_obstacle(entries, min(step, failed or step))
+
+
+def _last_without_obstacle(entries: Sequence[Entry], step: int) -> int:
+    for _ in range(_MAX_SEARCHES):
+        if (found := obstacle(entries, step)) is None:
+            return step
         step = found.number
-    return step
+    return 0
 
 
 def has_failed(entries: Sequence[Entry]) -> bool:

@@ -8,7 +8,9 @@ text. :func:`value_to_json` and :func:`value_from_json` convert between that tex
 
 import json
 import re
+from array import array
 from functools import cache
+from itertools import accumulate
 from math import isfinite
 from typing import Any, Final, Literal, TypeVar
 
@@ -26,8 +28,9 @@ _MAX_INTEGER_CHARS: Final = 20  # the longest decimal form of a 64-bit integer
 
 T = TypeVar("T")
 
-# A bracket, or a whole string, so that the brackets in a string are skipped.
-_JSON_BRACKETS: Final = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[\[\]{}]', re.DOTALL)
+# For ``bytes.translate``: keep only quotes and brackets, and turn the brackets into the signed bytes 1 and -1.
+_BRACKET_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_OTHER_BYTES: Final = bytes(set(range(256)) - set(b'"[{]}'))
 # Field name -> the name of its size limit, for the error about a text that is too long.
 _LIMITS: Final = {
     **dict.fromkeys(("queue", "queues", "pattern"), "max_queue_name_bytes"),
@@ -173,15 +176,11 @@ def check_nesting(text: bytes, max_depth: int) -> None:
     """Raise ``MalformedError`` if a JSON text has more than ``max_depth`` levels of arrays and objects."""
     if len(text) <= max_depth or text.count(b"[") + text.count(b"{") <= max_depth:
         return
-    depth = 0
-    for match in _JSON_BRACKETS.finditer(text):
-        bracket = match[0]
-        if bracket in (b"[", b"{"):
-            depth += 1
-            if depth > max_depth:
-                raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
-        elif bracket in (b"]", b"}"):
-            depth -= 1
+    # No loop in Python, because a request can have millions of brackets.
+    unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    outside_strings = unescaped.translate(_BRACKET_STEPS, _OTHER_BYTES).split(b'"')[::2]
+    if max(accumulate(array("b", b"".join(outside_strings)), initial=0)) > max_depth:
+        raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
 
 
 def _check_json_compatible(value: Any) -> None:

@@ -1,14 +1,15 @@
 """Decide from a journal whether each signal is consumed, unread or dropped. Pure.
 
 Timelines, the job history and senders that wait all use this rule. The body reads the signals of one name in order, so
-an entry's notes can name one by its number: "2 paid" is the second with that name, not counting duplicates.
+an entry's notes can name one by its number: "2 paid" is the second with that name.
 """
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import zip_longest
 from typing import Any, Final, Literal, TypeAlias
 
-from msgspec import Raw, Struct, json
+from msgspec import Raw, Struct
 
 from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflows import Entry, Seen, Signal
@@ -48,26 +49,26 @@ def event_of(record: LogRecord) -> Signal:
 
 
 def received(event: Signal, at: int) -> ReceivedSignal:
-    """Return the document of an unread signal."""
-    value = json.decode(event.value)
+    """Return the document of an unread signal. Its value stays ``Raw``."""
     return ReceivedSignal(
-        name=event.name, value=value, id=event.id, sender=event.sender, by=event.by, at=at
+        name=event.name, value=event.value, id=event.id, sender=event.sender, by=event.by, at=at
     )
 
 
 class SignalLog:
     """The signals of one journal, oldest first, without duplicates. Give it the entries in order.
 
-    Its methods raise ``MsgspecError`` or ``RecursionError`` for a value that cannot be decoded.
+    With ``only``, it keeps nothing but the signal with that identity, so its size does not grow with the journal.
     """
 
-    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+    def __init__(self, entries: Iterable[Entry] = (), only: Signal | None = None) -> None:
+        self._only = only
         self.signals: list[ReceivedSignal] = []
         self.by_identity: dict[str, ReceivedSignal] = {}
         self.earlier: dict[str, tuple[SignalState, str]] = {}
         """By identity, the state and the reason of the signals that were read before the last restart."""
-        self.digests: dict[str, str] = {}
-        """By identity, the digests of the values, also from before the last restart."""
+        self.digest = ""
+        """That of the value which ``only`` has in the journal, or had before the last restart."""
         self.carried_ids = 0
         """How many identities the last restart has kept."""
         self._by_number: dict[str, ReceivedSignal] = {}
@@ -81,11 +82,7 @@ class SignalLog:
             if isinstance(event, Signal):
                 self.add_signal(event, entry.time)
             elif isinstance(event, Seen):
-                self.carried_ids += len(event.ids)
-                self.digests |= zip(event.ids, event.digests, strict=False)
-                read = [it for it in event.ids if it not in self.by_identity]
-                self.earlier |= dict.fromkeys(read, ("consumed", ""))
-                self.earlier |= dict.fromkeys(event.dropped, ("dropped", _BEFORE_RESTART))
+                self._add_seen(event)
         for number, has_type in entry.read.items():
             if not has_type:
                 self._mark(number, "dropped", entry.dropped.get(number, _WRONG_TYPE))
@@ -94,21 +91,40 @@ class SignalLog:
         for number, is_held in entry.held.items():
             self._mark(number, "unread" if is_held else "consumed", _HELD if is_held else "")
 
+    def _add_seen(self, seen: Seen) -> None:
+        self.carried_ids += len(seen.ids)
+        dropped = set(seen.dropped)
+        only = None if self._only is None else self._only.identity()
+        for identity, digest in zip_longest(seen.ids, seen.digests, fillvalue=""):
+            if identity == only:
+                self.digest = digest
+            if only in (None, identity) and identity not in self.by_identity:
+                is_dropped = identity in dropped
+                self.earlier[identity] = (
+                    ("dropped", _BEFORE_RESTART) if is_dropped else ("consumed", "")
+                )
+
     def _mark(self, number: str, state: SignalState, reason: str = "") -> None:
         if signal := self._by_number.get(number):
             signal.state, signal.reason = state, reason
 
     def add_signal(self, event: Signal, at: int) -> None:
         """Add an unread signal, unless it is a duplicate."""
-        identity = event.identity()
-        if identity in self.by_identity or identity in self.earlier:
+        identity, only = event.identity(), self._only
+        is_duplicate = identity in self.by_identity or identity in self.earlier
+        if is_duplicate or (only is not None and event.name != only.name):
             return
+        self._counts[event.name] += 1
+        if only is not None:
+            if event.id != only.id:
+                return
+            # A ``Raw`` would keep the text of its whole entry.
+            self.digest, event = event.digest(), only
         signal = received(event, at)
         self.signals.append(signal)
-        self._counts[event.name] += 1
         self._by_number[f"{self._counts[event.name]} {event.name}"] = signal
         if identity:
-            self.by_identity[identity], self.digests[identity] = signal, event.digest()
+            self.by_identity[identity] = signal
 
 
 def settle(signals: Iterable[ReceivedSignal], state: str, *, can_requeue: bool) -> None:

@@ -147,9 +147,12 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
 
     ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
     for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
-    numbers of the steps that a requeue runs again. ``truncated`` says that the timeline is incomplete. ``fork_step``
-    is the default step of a fork, if there is one, and ``successor`` the id of its fork. If it has ended or
-    failed and cannot be requeued, ``requeue_refusal`` says why, and what to run instead.
+    numbers of the steps that a requeue runs again. ``fork_step`` is the default step of a fork, if there is one, and
+    ``successor`` the id of its fork. If it has ended or failed and cannot be requeued, ``requeue_refusal`` says why, and
+    what to run instead.
+
+    ``truncated`` says that the timeline is incomplete. It has at most 20,000 rows of each kind and 4 MiB of values;
+    further values are ``"<omitted>"``. A value that cannot be decoded is ``"<unreadable>"``.
 
     ``ended`` is when it last changed, if it has finished, failed or was cancelled. ``archived`` says that only the job
     history has it: it can no longer be requeued or forked, and large arguments and results are omitted.

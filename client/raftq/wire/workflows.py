@@ -13,7 +13,7 @@ the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final, Literal, TypeAlias
@@ -31,10 +31,18 @@ MAX_JOURNAL_BYTES: Final = 16 * 2**20
 MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
 MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
+MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
+MAX_NOTED_NAMES: Final = 10  # of each
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
 # The header field of a fork whose journal is not complete yet: the id of its original, and its step.
 FORK_OF: Final = "fork_of"
+UNREADABLE: Final = "<unreadable>"  # stands for a value that cannot be decoded, such as 1e999
 _UID_BYTES: Final = 10
+_MAX_TIME_MS: Final = 2**53
+_MAX_NAME_CHARS: Final = 200  # of a worker or a signal, which many rows of a timeline can repeat
+# An entry can begin waits again without naming them. So their output has a budget, to which each entry adds.
+_WAIT_BYTES: Final = 100  # without its names
+_WAIT_BYTES_PER_ENTRY: Final = 500
 
 Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue"]
 
@@ -89,7 +97,7 @@ class Start(_Event):
 
 
 class Signal(_Event):
-    """A message for the body. Of several with the same ``name`` and ``id``, only the first counts."""
+    """A message for the body. Of several with the same ``name`` and ``id``, a journal has only the first."""
 
     name: str
     value: Raw
@@ -107,6 +115,10 @@ class Signal(_Event):
         with suppress(msgspec.MsgspecError, RecursionError):  # the receive drops such a value
             text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
         return blake2b(text, digest_size=6).hexdigest()
+
+
+class Duplicate(_Event):
+    """Stands for a signal whose identity the workflow has seen before."""
 
 
 class Cancel(_Event):
@@ -203,6 +215,7 @@ class Crashed(CommandEvent):
 Event: TypeAlias = (
     Start
     | Signal
+    | Duplicate
     | Cancel
     | Seen
     | Redo
@@ -358,6 +371,46 @@ def run_of(task_id: str, created: int, journal_start: int) -> str:
 # --- reading a journal --------------------------------------------------------------------------
 
 
+def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
+    """Decode a journal that any client may have written. No function that reads the result raises for its content.
+
+    The result ends before an entry that no worker could have written, because the later ones may refer to its commands.
+    It has at most ``max_items`` entries, events and commands together.
+    """
+    entries, count = list[Entry](), 0
+    with suppress(msgspec.MsgspecError, RecursionError):
+        for entry in map(decode_entry, texts):
+            max_items -= 1 + len(entry.events) + len(entry.commands) + len(entry.cancelled)
+            if max_items < 0 or not _is_valid(entry, count):
+                break
+            entries.append(entry)
+            count += len(entry.commands)
+    return entries
+
+
+def _is_valid(entry: Entry, count: int) -> bool:
+    """Return whether an entry has real times, and refers only to the ``count`` commands before it."""
+    numbers = [*entry.cancelled]
+    for event in entry.events:
+        if isinstance(event, CommandEvent):
+            numbers.append(event.number)
+        elif isinstance(event, Redo):
+            numbers += [*event.numbers, event.failed] if event.failed else event.numbers
+    return (
+        0 <= entry.time <= _MAX_TIME_MS
+        and all(0 < number <= count for number in numbers)
+        and all(type(row.arguments) is int for row in entry.commands if row.kind == "timer")
+    )
+
+
+def readable(value: Raw) -> Any:
+    """Return a decoded JSON value, or ``UNREADABLE``."""
+    try:
+        return msgspec.json.decode(value)
+    except (msgspec.MsgspecError, RecursionError):
+        return UNREADABLE
+
+
 class FailedAttempt(Struct):
     """An attempt of a step that was retried: when it ended, the headline of its error, and when the next was due."""
 
@@ -430,14 +483,15 @@ class Timeline(Struct):
     steps: list[TimelineStep] = field(default_factory=list)
     maps: list[TimelineMap] = field(default_factory=list)
     signal_waits: list[SignalWait] = field(default_factory=list)
+    has_all_waits: bool = True
 
 
 def timeline(entries: Iterable[Entry]) -> Timeline:
-    """Return what a journal says about its workflow."""
+    """Return what a journal says about its workflow, in linear time. The results of steps stay ``Raw``."""
     result, worker = Timeline(), ""
     waits, maps = _SignalWaits(result), _Maps(result.steps)
     for entry in entries:
-        worker = entry.worker or worker
+        worker = entry.worker[:_MAX_NAME_CHARS] or worker
         for event in (*entry.events, *map(Stopped, entry.cancelled)):
             if isinstance(event, CommandEvent):
                 _apply(result.steps[event.number - 1], event, entry.time)
@@ -474,16 +528,25 @@ class _SignalWaits:
     """Adds the waits for signals to a timeline that already has the steps of each entry."""
 
     def __init__(self, result: Timeline) -> None:
-        self._steps, self._waits = result.steps, result.signal_waits
+        self._result, self._steps, self._waits = result, result.steps, result.signal_waits
         self._open: dict[tuple[str, ...], SignalWait] = {}
+        self._budget_bytes = 0
 
     def add(self, entry: Entry) -> None:
-        if entry.read or entry.waiting is not None or (self._open and entry.commands):
+        self._budget_bytes += _WAIT_BYTES_PER_ENTRY
+        may_change = entry.read or entry.waiting is not None or (self._open and entry.commands)
+        if may_change and self._result.has_all_waits:
             self._update(entry)
+            self._result.has_all_waits = self._budget_bytes >= 0 and len(self._waits) < MAX_ENTRIES
 
     def _update(self, entry: Entry) -> None:
-        noted = self._open if entry.waiting is None else entry.waiting[:MAX_LISTED]
-        waiting = dict.fromkeys(tuple(names) for names in noted if names)
+        waiting = dict.fromkeys(self._open)
+        if entry.waiting is not None:
+            noted = (
+                names[:MAX_NOTED_NAMES] for names in entry.waiting[:MAX_NOTED_RECEIVES] if names
+            )
+            waiting = dict.fromkeys(tuple(it[:_MAX_NAME_CHARS] for it in names) for names in noted)
+            self._budget_bytes += sum(map(_wait_bytes, waiting))
         read = {which.partition(" ")[2] for which, is_valid in entry.read.items() if is_valid}
         for names, wait in list(self._open.items()):
             if not read.isdisjoint(names):
@@ -501,8 +564,13 @@ class _SignalWaits:
             if names not in self._open:
                 self._waits.append(SignalWait(names=list(names), started=entry.time))
                 self._open[names] = self._waits[-1]
+                self._budget_bytes -= _wait_bytes(names)
             wait = self._open[names]
             wait.timer = timers.get(SIGNAL_TIMEOUT + names[0], wait.timer)
+
+
+def _wait_bytes(names: Sequence[str]) -> int:
+    return _WAIT_BYTES + sum(map(len, names))
 
 
 class _Maps:
@@ -543,11 +611,12 @@ class _Maps:
 
 
 def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
-    step.retry_at = time + event.pause_ms if isinstance(event, Retry) else 0
+    step.retry_at = _as_time(time + event.pause_ms) if isinstance(event, Retry) else 0
     if isinstance(event, Done | Failed) and event.ran is not None:
-        step.began, time = event.ran[0], sum(event.ran)  # the workflow may have woken up much later
+        # The workflow may have woken up much later.
+        step.began, time = _as_time(event.ran[0]), _as_time(sum(event.ran))
     if isinstance(event, Done):
-        step.state, step.ended, step.result = "done", time, msgspec.json.decode(event.result)
+        step.state, step.ended, step.result = "done", time, event.result
     elif isinstance(event, Failed):
         step.state, step.ended, step.error = "failed", time, event.error.text
     elif isinstance(event, Stopped):
@@ -558,3 +627,7 @@ def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
         step.retries.append(FailedAttempt(time, event.error, step.retry_at))
     elif isinstance(event, Requeued) and step.retries:
         step.retries[-1].retry_at = time
+
+
+def _as_time(ms: int) -> int:
+    return max(0, min(ms, _MAX_TIME_MS))

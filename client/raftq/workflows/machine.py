@@ -41,8 +41,6 @@ from raftq.workflows.signal_types import name_of_type
 
 _IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
 _MAX_AWAITED: Final = 100  # signals that an entry notes
-_MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
-_MAX_NOTED_NAMES: Final = 10  # of each
 _MAX_DROPPED: Final = 20  # signals whose errors an entry notes
 _MAX_REASON_CHARS: Final = 300  # of such an error
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
@@ -320,8 +318,10 @@ class Machine:
         return entry
 
     def _receiving(self) -> list[list[str]]:
-        distinct = islice(dict.fromkeys(map(tuple, self.receivers.values())), _MAX_NOTED_RECEIVES)
-        return [list(names[:_MAX_NOTED_NAMES]) for names in distinct]
+        distinct = islice(
+            dict.fromkeys(map(tuple, self.receivers.values())), wire.MAX_NOTED_RECEIVES
+        )
+        return [list(names[: wire.MAX_NOTED_NAMES]) for names in distinct]
 
     def record(self, commands: Sequence[Command], rows: Sequence[Row]) -> None:
         """Open the commands of an entry that has just been stored with these rows."""
@@ -331,6 +331,10 @@ class Machine:
         self._noted_waiting = self._receiving()
         self._note_held(self._changes_of_held())
         self._clear_notes()
+
+    def is_duplicate(self, event: Event) -> bool:
+        """Return whether an event is a signal that the workflow has seen before."""
+        return isinstance(event, wire.Signal) and event.identity() in self._signal_ids
 
     def held_signals(self) -> dict[str, wire.Signal]:
         """Return the signals, by number, that went to a task for which nothing has waited, as after a lost race."""
@@ -665,14 +669,15 @@ class Machine:
 
     def _on_signal(self, signal: wire.Signal) -> None:
         self.payload_bytes += len(signal.value)
-        if signal.identity() in self._signal_ids:
-            return
         if signal.id:
             self._signal_ids[signal.identity()] = signal.digest()
         self._signals[self.loop.runs] = signal
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():
                 receiver.set_result(None)
+
+    def _on_duplicate(self, _: wire.Duplicate) -> None:
+        pass
 
     def _on_seen(self, seen: wire.Seen) -> None:
         self._signal_ids |= zip_longest(seen.ids, seen.digests, fillvalue="")

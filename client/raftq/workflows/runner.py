@@ -435,8 +435,8 @@ class Runner:
                 self._handled.discard(event.number)
                 if alarm := self._alarms.pop(event.number, None):
                     alarm.cancel()
-            self._run_body(self._machine.feed, now_ms, event)
-            fed.append(event)
+            fed.append(wire.Duplicate() if self._machine.is_duplicate(event) else event)
+            self._run_body(self._machine.feed, now_ms, fed[-1])
         return fed
 
     # --- entries --------------------------------------------------------------------------------

@@ -38,6 +38,7 @@ REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
 REPAIR_TURNS: Final = 200  # transactions for each token's deletions, before the gaps are filled
 EXPIRY_INTERVAL_S: Final = 60.0
 MAX_MEMORY_BYTES: Final = 64 * 2**20  # the size limit of a history without a disk
+_QUICK_JOURNAL_BYTES: Final = 64 * 2**10  # in one write
 _log: Final = logging.getLogger(__name__)
 
 
@@ -208,7 +209,7 @@ class History:
             while is_behind and self._recorder:
                 entries = self._recorder.take()
                 try:
-                    loaded = [await _loaded(it) for it in entries]
+                    loaded = await _with_timelines([await _loaded(it) for it in entries])
                     while not await self._database.write(store.add_entries(loaded)):
                         pass
                 except (BackendError, asyncio.CancelledError):
@@ -288,3 +289,11 @@ async def _loaded(entry: Entry) -> Entry:
     if entry.loading is None:
         return entry
     return entry._replace(marks=await asyncio.shield(entry.loading))
+
+
+async def _with_timelines(entries: list[Entry]) -> list[Entry]:
+    """Convert the marks in a thread if they have long journals, which must hold up neither the loop nor a transaction."""
+    journals = [mark.journal for entry in entries for mark in entry.marks if mark.journal]
+    if sum(len(chunk.value) for it in journals for chunk in it.chunks) <= _QUICK_JOURNAL_BYTES:
+        return entries
+    return await asyncio.to_thread(lambda: [it._replace(converted=it.rows()) for it in entries])

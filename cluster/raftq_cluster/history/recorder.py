@@ -18,7 +18,7 @@ from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history.coverage import Span
-from raftq_cluster.history.rows import last_position
+from raftq_cluster.history.rows import Row, last_position, rows_of
 
 MAX_BUFFER_BYTES: Final = 64 * 2**20
 BATCH_BYTES: Final = 16 * 2**20  # of the entries that make a write due
@@ -41,6 +41,11 @@ class Entry(NamedTuple):
     marks: Sequence[Mark]
     size_bytes: int
     loading: Awaitable[Sequence[Mark]] | None
+    converted: list[Row] | None = None
+
+    def rows(self) -> list[Row]:
+        """Return the rows for the marks, unless they have been ``converted`` in advance."""
+        return self.converted or rows_of(self.log_index, self.span.until, self.marks)
 
 
 class Recorder:

@@ -17,7 +17,7 @@ from raftq.wire.history import Selection
 from raftq_cluster.history.coverage import EVERYTHING, Coverage, Eviction, Span
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.recorder import Entry
-from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row, rows_of
+from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row
 from raftq_cluster.history.search import (
     COLUMNS,
     Condition,
@@ -101,9 +101,7 @@ def add_entries(entries: Sequence[Entry]) -> Program[bool]:
 
 def _add_part(entries: Sequence[Entry]) -> Program[bool]:
     first, last = entries[0].span, entries[-1].span
-    rows = [
-        row for entry in entries for row in rows_of(entry.log_index, entry.span.until, entry.marks)
-    ]
+    rows = [row for entry in entries for row in entry.rows()]
     before = yield from coverage()
     for row in rows if first.after < before.through else ():
         if row.ended > before.until and row.position <= before.through:

@@ -1,12 +1,12 @@
 """Copy the timeline of an ended workflow from its journal, which is deleted long before its record. Pure.
 
-``raftq.wire.workflows`` defines the journal. Any worker can write one, so a journal that cannot be read is left out.
+``raftq.wire.workflows`` defines the journal. Any worker can write one, so only its valid beginning is read.
 """
 
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
-from msgspec import MsgspecError, json
+from msgspec import json
 from msgspec.structs import replace
 
 from raftq.wire import workflows
@@ -17,6 +17,7 @@ from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.outcomes import LogPage
 
 MAX_ENTRIES: Final = 1_000  # that are read
+_MAX_READ_ITEMS: Final = 50_000  # entries, events and commands
 MAX_ITEMS: Final = 500  # steps in a record, and also signals, maps and waits
 MAX_TEXT_CHARS: Final = 500  # of a step's arguments, result or error, and of a signal's value
 MAX_RETRIES: Final = 10  # that a step lists; the last ones
@@ -39,17 +40,14 @@ def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> Rec
     They end before a chunk that is still on disk, because it could not be loaded.
     """
     chunks = takewhile(lambda chunk: isinstance(chunk.value, bytes), journal.chunks)
-    entries = records_of(journal._replace(chunks=tuple(chunks)))[:MAX_ENTRIES]
+    records = records_of(journal._replace(chunks=tuple(chunks)))[:MAX_ENTRIES]
+    entries = workflows.valid_entries((record.value for record in records), _MAX_READ_ITEMS)
     is_whole = len(entries) == journal.end - journal.start
-    try:
-        decoded = [workflows.decode_entry(entry.value) for entry in entries]
-        timeline, received = workflows.timeline(decoded), SignalLog(decoded).signals
-        steps = list(map(_step, timeline.steps[:MAX_ITEMS]))
-        if is_whole:
-            settle(received, state, can_requeue=can_requeue)
-        signals = list(map(_signal, received[:MAX_ITEMS]))
-    except (MsgspecError, IndexError, ValueError, RecursionError):
-        return RecordedTimeline([], [], [], [], is_complete=False)
+    timeline, received = workflows.timeline(entries), SignalLog(entries).signals
+    if is_whole:
+        settle(received, state, can_requeue=can_requeue)
+    steps = list(map(_step, timeline.steps[:MAX_ITEMS]))
+    signals = list(map(_signal, received[:MAX_ITEMS]))
     maps = [
         replace(it, number=_bounded(it.number), name=_cut(it.name), items=_bounded(it.items))
         for it in timeline.maps[:MAX_ITEMS]
@@ -59,7 +57,8 @@ def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> Rec
         for it in timeline.signal_waits[:MAX_ITEMS]
     ]
     is_short = max(len(timeline.steps), len(received), len(timeline.signal_waits)) <= MAX_ITEMS
-    return RecordedTimeline(steps, signals, maps, waits, is_short and is_whole)
+    is_complete = is_short and is_whole and timeline.has_all_waits
+    return RecordedTimeline(steps, signals, maps, waits, is_complete)
 
 
 def _step(step: workflows.TimelineStep) -> Step:
@@ -76,13 +75,13 @@ def _step(step: workflows.TimelineStep) -> Step:
         error=_cut(step.error),
         attempts=len(step.retries) + 1,
         retries=[
-            Retry(at=it.at, error=_cut(it.error), retry_at=_bounded(it.retry_at))
+            Retry(at=it.at, error=_cut(it.error), retry_at=it.retry_at)
             for it in step.retries[-MAX_RETRIES:]
         ],
         undoes=_bounded(step.undoes),
         purpose=step.purpose,
         map=_bounded(step.map),
-        began=_bounded(step.began),
+        began=step.began,
     )
 
 
@@ -103,7 +102,8 @@ def _bounded(number: int) -> int:
 
 
 def _text(value: Any) -> str:
-    return "" if value is None else _cut(json.encode(value).decode())
+    text = json.format(json.encode(value), indent=-1)  # which leaves a ``Raw`` undecoded
+    return "" if text == b"null" else _cut(text.decode())
 
 
 def _cut(text: str) -> str:

@@ -31,6 +31,7 @@ from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import Quotas
 
 
 class Shards(Protocol):
@@ -60,6 +61,11 @@ class ServiceApi(Protocol):
     """What a server can do for one client."""
 
     limits: Limits
+
+    @property
+    def quotas(self) -> Quotas:
+        """What all clients of the node share. Use it in the name of ``tenant``."""
+        ...
 
     @property
     def shards(self) -> Shards | None:

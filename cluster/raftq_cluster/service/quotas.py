@@ -188,12 +188,14 @@ class Quotas:
             lambda: asyncio.Semaphore(MAX_SLOW_READS)
         )
         """For each tenant, the semaphore that limits its slow queries."""
+        self.long_journals: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """For each tenant, the lock of the request that has a long journal in memory."""
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()
         """The same for modifications with many parts, and for long batches of the text protocol."""
         self.thread_scheduler = ThreadScheduler()
-        """Runs the translation of large messages in threads."""
+        """Translates large messages and interprets long journals in threads."""
 
     def received_by(self, tenant: str | None) -> Quota:
         """Return the quota for the requests of a connection. ``tenant`` is None while it is unauthenticated."""

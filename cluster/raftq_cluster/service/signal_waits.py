@@ -5,6 +5,7 @@ so a token that may only send this signal can wait too. ``raftq.wire.signals`` d
 """
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from msgspec import UNSET, MsgspecError, Raw, json
@@ -14,14 +15,13 @@ from raftq.wire import workflow_api as api
 from raftq.wire.documents import Task, TaskRequest
 from raftq.wire.formats import Format
 from raftq.wire.signals import SignalLog, received, settle
-from raftq.wire.task_logs import LogsRequest
+from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq.wire.workflows import MAX_CARRIED_IDS, Signal, decode_entry
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.workflows import requeue_refusal
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workflows import Call, Store
+from raftq_cluster.service.workflows import MAX_READ_BYTES, Call, Store, size_of
 
-_QUICK_ENTRIES: Final = 100  # decoding more of them waits for a time slot
 _MIN_POLL_MS: Final = 10  # a shorter wait only looks at the journal once
 _DELETED: Final = "the workflow was deleted"
 _UNREADABLE: Final = "the workflow's journal cannot be read"
@@ -61,8 +61,8 @@ class _Watch:
     ) -> None:
         self._store, self._posted = store, posted
         self._event = Signal(request.name, Raw(json.encode(request.value)), request.signal_id)
-        self._log = SignalLog()
-        self._start = self._position = 0  # of the journal in ``_log``
+        self._log = SignalLog(only=self._event)
+        self._start = self._position = self._size_bytes = 0  # of the journal in ``_log``
 
     async def outcome(self, deadline_s: float) -> tuple[api.DeliveryState, str]:
         """Return the signal's state and its reason as soon as they are final, or at a time of the event loop."""
@@ -72,7 +72,8 @@ class _Watch:
                 # The task comes first: if it has ended, the journal that is read afterwards is complete.
                 task = await self._store.ask("task", TaskRequest(id=self._posted.id))
                 while not await self._read_page():
-                    pass
+                    if self._size_bytes > MAX_READ_BYTES:
+                        return self._unknown(_UNREADABLE)
                 state, reason = self._state_in(task)
                 wait_ms = round((deadline_s - loop.time()) * 1_000)
                 if state != "unread" or wait_ms < _MIN_POLL_MS:
@@ -95,7 +96,7 @@ class _Watch:
 
     def _state_in(self, task: Task) -> tuple[api.DeliveryState, str]:
         identity, log = self._event.identity(), self._log
-        if log.digests.get(identity) not in (None, "", self._event.digest()):
+        if log.digest and log.digest != self._event.digest():
             return "dropped", _OTHER_VALUE
         if identity in log.earlier:
             return log.earlier[identity]
@@ -114,10 +115,12 @@ class _Watch:
         request = LogsRequest(id=self._posted.id, journal=self._position, wait_ms=wait_ms)
         page = (await self._store.ask("logs", request)).journal
         if page.start != self._start:  # it has restarted
-            self._log, self._start = SignalLog(), page.start
-        if len(page.records) > _QUICK_ENTRIES:
-            await self._store.client.wait_for_slot()
-        for record in page.records:
-            self._log.add_entry(decode_entry(record.value))
+            self._log, self._start, self._size_bytes = SignalLog(only=self._event), page.start, 0
+        self._size_bytes += (size_bytes := size_of(page))
+        await self._store.compute(size_bytes, partial(self._add, page))
         self._position = page.position + len(page.records)
         return bool(self._position >= page.end)
+
+    def _add(self, page: LogPage) -> None:
+        for record in page.records:
+            self._log.add_entry(decode_entry(record.value or b""))

@@ -3,22 +3,26 @@
 ``raftq.wire.workflows`` defines the stored form. A start and a signal are each one modification. The other verbs check
 the client's permission on the workflow function, and then work on its queues with the node's own. That work consists of
 other verbs, which makes it the same on each backend and through shards.
+
+Clients write journals, so every reader goes through :meth:`Store.interpret` or :meth:`Store.compute`. They bound the
+input, and keep all but a little work off the event loop.
 """
 
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
-from msgspec import UNSET, MsgspecError, Raw, json
+from msgspec import UNSET, Raw, Struct, json
 
 from raftq.wire import documents as wire
 from raftq.wire import workflow_api as api
 from raftq.wire import workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
-from raftq.wire.task_logs import LogRecord, LogsRequest
+from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
@@ -31,16 +35,15 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.task_logs import check_payload
+from raftq_cluster.service.protocol.timelines import add_timeline
 from raftq_cluster.service.protocol.workflows import (
     ForkOf,
-    add_signals,
-    add_timeline,
+    Logs,
     for_msgpack,
     fork_journal,
     fork_of,
     fork_parts,
     fork_refusal,
-    fork_step,
     succession,
     successor_of,
     waits_of,
@@ -55,6 +58,31 @@ MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
 _ID_BYTES: Final = 10
 _MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
+# Of a journal. Workers stay below these, also with their reserve for compensations.
+MAX_READ_BYTES: Final = 3 * workflows.MAX_JOURNAL_BYTES // 2
+MAX_READ_ENTRIES: Final = 3 * workflows.MAX_ENTRIES // 2
+_MAX_READ_ITEMS: Final = 500_000  # entries, events and commands
+_QUICK_BYTES: Final = 16 * 1024
+_RECORD_BYTES: Final = 32  # counted for each record, beside its value
+
+T = TypeVar("T")
+
+
+def size_of(page: LogPage) -> int:
+    """Return the size of a page for :meth:`Store.compute`."""
+    return sum(_RECORD_BYTES + len(record.value or b"") for record in page.records)
+
+
+class _Texts(Struct):
+    """The undecoded logs of a workflow. Without ``inbox``, the journal was not read to its end."""
+
+    entries: list[Raw] = []
+    inbox: LogPage | None = None
+    size_bytes: int = 0
+
+    def decoded(self) -> Logs:
+        entries = workflows.valid_entries(self.entries, _MAX_READ_ITEMS)
+        return Logs(entries, self.inbox if len(entries) == len(self.entries) else None)
 
 
 class Store:
@@ -111,30 +139,39 @@ class Store:
         rows = (await self._service.read(Statuses(task.queue, (task.id,)))).value
         return waits_of(rows[0].status) if rows else None
 
-    async def journal(self, id_: str) -> tuple[list[workflows.Entry], bool]:
-        """Return the entries of a workflow's journal, and whether these are all."""
-        entries: list[workflows.Entry] = []
-        position = size_bytes = 0
-        while size_bytes <= self.client.limits.max_listing_bytes:
-            logs = await self._unless_missing("logs", LogsRequest(id=id_, journal=position))
-            if logs is None or (entries and logs.journal.position != position):
-                break  # it was deleted, or has restarted
-            values = [record.value for record in logs.journal.records]
-            try:
-                entries += list(map(workflows.decode_entry, values))
-            except (MsgspecError, RecursionError):  # no worker has written this
-                break
-            position = logs.journal.position + len(values)
-            if position == logs.journal.end:
-                return entries, True
-            size_bytes += sum(map(len, values))
-            await self.client.wait_for_slot()
-        return entries, False
+    async def compute(self, size_bytes: int, function: Callable[[], T]) -> T:
+        """Call a pure function whose time is linear in ``size_bytes``; in a thread, unless that is little."""
+        if size_bytes <= _QUICK_BYTES:
+            return function()
+        return await self.client.quotas.thread_scheduler.run(self.client.tenant, function)
 
-    async def mail(self, id_: str) -> list[LogRecord]:
-        """Return the first page of a workflow's inbox. Read the journal first, so that no record is seen in both."""
-        logs = await self._unless_missing("logs", LogsRequest(id=id_, inbox=0))
-        return [] if logs is None else logs.inbox.records
+    async def interpret(self, id_: str, function: Callable[[Logs], T]) -> T:
+        """Return what a pure function makes of a workflow's logs. A tenant has one long journal in memory at a time."""
+        texts = await self._texts(id_, _QUICK_BYTES)
+        if texts.size_bytes <= _QUICK_BYTES:
+            return function(texts.decoded())
+        del texts  # many requests may wait
+        async with self.client.quotas.long_journals[self.client.tenant]:
+            whole = await self._texts(id_, MAX_READ_BYTES)
+            return await self.compute(whole.size_bytes, lambda: function(whole.decoded()))
+
+    async def _texts(self, id_: str, max_bytes: int) -> _Texts:
+        """Read pages of a journal until they exceed ``max_bytes``. The inbox comes last, so no signal is in both."""
+        texts, position = _Texts(), 0
+        while texts.size_bytes <= max_bytes and len(texts.entries) <= MAX_READ_ENTRIES:
+            logs = await self._unless_missing("logs", LogsRequest(id=id_, journal=position))
+            if logs is None or (texts.entries and logs.journal.position != position):
+                break  # it was deleted, or has restarted
+            texts.entries += [record.value for record in logs.journal.records]
+            texts.size_bytes += size_of(logs.journal)
+            position = logs.journal.position + len(logs.journal.records)
+            if position == logs.journal.end:
+                if logs.inbox.start < logs.inbox.end:
+                    logs = await self._unless_missing("logs", LogsRequest(id=id_, inbox=0)) or logs
+                texts.inbox = logs.inbox
+                texts.size_bytes += size_of(logs.inbox)
+                break
+        return texts
 
 
 def _not_found(selection: api.WorkflowSelection) -> Refusal:
@@ -277,13 +314,11 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
         return await _interrupted_fork(store, old, request.step)
     if refusal := fork_refusal(old):
         raise Refusal("invalid", refusal)
-    entries = await _whole_journal(store, old.id)
-    step = fork_step(old, entries, request.step)
+    step, journal = await store.interpret(old.id, partial(fork_journal, old, request.step, id_))
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
-    journal = fork_journal(old, entries, step, id_)
     now_ms = (await store.ask("time", wire.TimeRequest())).now
     modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits, now_ms)
     modification.dry_run = request.dry_run
@@ -316,17 +351,6 @@ async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
     raise Refusal("invalid", f"{old.id} was forked as {id_}. To try again, fork that: {again}")
 
 
-async def _whole_journal(store: Store, id_: str) -> list[workflows.Entry]:
-    entries, is_whole = await store.journal(id_)
-    try:
-        workflows.timeline(entries)
-    except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
-        is_whole = False
-    if not is_whole:  # its end may have compensations
-        raise Refusal("invalid", f"the journal of {id_} cannot be read completely")
-    return entries
-
-
 async def _complete(store: Store, id_: str) -> None:
     """Copy the rest of a fork's journal and start the fork, unless it is complete."""
     task = await store.by_id(id_)  # it may have ended and be deleted before a retry
@@ -339,8 +363,7 @@ async def _complete(store: Store, id_: str) -> None:
         or successor_of(old) != id_
     ):
         raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
-    entries = await _whole_journal(store, old.id)
-    journal = fork_journal(old, entries, fork_step(old, entries, origin.step), id_)
+    _, journal = await store.interpret(old.id, partial(fork_journal, old, origin.step, id_))
     copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
     for modification in fork_parts(task, journal, copied, store.client.limits):
         await store.ask("modify", modification)
@@ -355,16 +378,15 @@ async def read(
     """Return one workflow with its timeline, or a page of a list."""
     if document.id or document.key:
         store = Store(call, client)
-        reply = await _one(store, document)
-        index = store.index
-    else:
-        if document.workflow:
-            _check_function(document.workflow)
-        index, reply = await workflow_list.page(client, document)
+        reply = await _one(store, document, fmt)
+        return store.index, reply
+    if document.workflow:
+        _check_function(document.workflow)
+    index, reply = await workflow_list.page(client, document)
     return index, for_msgpack(reply) if fmt == "msgpack" else reply
 
 
-async def _one(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
+async def _one(store: Store, request: api.WorkflowsRequest, fmt: Format) -> api.WorkflowsReply:
     if request.state or request.group or request.key_prefix or request.signal or request.cursor:
         raise Refusal("invalid", "id and key cannot be combined with a list's filters or cursor")
     task = await store.find(request, permissions.READ)
@@ -372,10 +394,14 @@ async def _one(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsRepl
         return api.WorkflowsReply(workflows=[])
     waits = await store.waits(task)
     now_ms = (await store.ask("time", wire.TimeRequest())).now
-    workflow = workflow_document(task, waits, now_ms)
-    entries, is_whole = await store.journal(task.id)
-    add_timeline(workflow, entries, is_whole, now_ms)
-    add_signals(workflow, entries, await store.mail(task.id) if is_whole else [])
+    document = partial(workflow_document, task, waits, now_ms)
+    report = await store.compute(len(task.value or b""), document)
+
+    def with_timeline(logs: Logs) -> api.WorkflowReport:
+        add_timeline(report, logs, now_ms)
+        return for_msgpack(report) if fmt == "msgpack" else report
+
+    workflow = await store.interpret(task.id, with_timeline)
     await _add_open_children(store, workflow)
     return api.WorkflowsReply(workflows=[workflow])
 

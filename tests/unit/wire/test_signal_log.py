@@ -57,3 +57,9 @@ def test_server_sent_event_has_its_value_on_one_line():
     event = streams.StreamEvent(type="chunk", cursor=7, value=Raw(b"[1,\r\n2]"))
     expected = 'id: 7\ndata: {"type":"chunk","cursor":7,"value":[1,  2]}\n\n'
     assert streams.server_sent_event(event) == expected
+
+
+def test_signal_log_with_only_keeps_no_other_signal():
+    others = [paid("a"), Signal("sent", Raw(b"1"), "b"), Seen([paid("c").identity()])]
+    log = signals.SignalLog([Entry(1, [*others, paid("b")], read={"2 paid": True})], paid("b"))
+    assert (states_of(log), log.earlier, log.digest) == (["consumed"], {}, paid().digest())

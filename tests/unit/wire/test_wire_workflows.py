@@ -21,7 +21,12 @@ def test_entry_survives_encoding():
 
 def test_timeline_has_times_attempts_and_outcomes():
     pay, _, _, pack, ship = wire.timeline(ENTRIES).steps
-    assert (pay.started, pay.ended, pay.result, pay.worker) == (1, 4, "receipt", "w2")
+    assert (pay.started, pay.ended, wire.readable(pay.result), pay.worker) == (
+        1,
+        4,
+        "receipt",
+        "w2",
+    )
     assert [(each.at, each.error) for each in pay.retries] == [
         (2, "OSError"),
         (3, "the worker's lease expired"),
@@ -42,7 +47,7 @@ def test_timeline_ends_the_backoff_of_a_step_at_its_requeue():
 
 def test_signal_log_has_each_signal_id_once():
     signals = SignalLog(ENTRIES).signals
-    assert [(each.value, each.sender, each.at) for each in signals] == [
+    assert [(wire.readable(each.value), each.sender, each.at) for each in signals] == [
         (True, "ada", 2),
         (1, "", 2),
     ]

@@ -166,6 +166,7 @@ class AuthorizedService:
         granted: Grants = (),
     ) -> None:
         self.limits = service.limits
+        self.quotas = service.quotas
         self.new_id = service.new_id
         self.status = service.status
         self.shards = service.shards

@@ -93,11 +93,11 @@ def without_outcome(value: bytes) -> Raw | UnsetType:
 
 def _split(value: bytes) -> tuple[dict[str, Raw], dict[str, Raw]]:
     """Return the arguments and the header in the JSON value of a job."""
-    arguments = _fields_of(value)
-    return arguments, _fields_of(bytes(arguments.pop(_HEADER, b"")))
+    arguments = fields_of(value)
+    return arguments, fields_of(bytes(arguments.pop(_HEADER, b"")))
 
 
-def _fields_of(text: bytes) -> dict[str, Raw]:
+def fields_of(text: bytes | Raw) -> dict[str, Raw]:
     """Return the fields of a JSON object. Any other value has none."""
     try:
         return _decode_object(text)

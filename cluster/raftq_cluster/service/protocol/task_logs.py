@@ -6,7 +6,7 @@ to what fits into an entry.
 
 from typing import Final
 
-from msgspec import Raw, UnsetType, json
+from msgspec import MsgspecError, Raw, UnsetType, json
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, check_nesting, value_to_json
@@ -67,6 +67,12 @@ def _post_of(document: wire.Post, path: str, fmt: Format) -> op.Post:
     if not isinstance(document.value, UnsetType):
         value = _json_of(document.value, fmt, f"{path}.value")
         check_payload(value, f"{path}.value")
+        try:
+            json.decode(value)
+        except (
+            MsgspecError
+        ) as error:  # as the verb ``signal_workflow`` does, which decodes its value
+            raise Refusal("invalid", str(error), field=f"{path}.value") from None
     return op.Post(id_, queue, document.key, document.name, value, document.signal_id, document.by)
 
 

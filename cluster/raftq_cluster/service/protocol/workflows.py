@@ -10,19 +10,19 @@ from msgspec import UNSET, MsgspecError, Raw, Struct, convert, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
-from raftq.wire import forks, signals, workflows
+from raftq.wire import forks, workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import value_from_json
 from raftq.wire.history import Record
-from raftq.wire.task_logs import LogRecord
+from raftq.wire.task_logs import LogPage
 from raftq.wire.workflow_api import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.protocol.jobs import ENDED_STATES
+from raftq_cluster.service.protocol.jobs import ENDED_STATES, fields_of
 from raftq_cluster.service.protocol.workflow_status import ended_text, status_text
 from raftq_cluster.service.refusals import Refusal
 
@@ -41,19 +41,17 @@ def has_ended(task: wire.Task) -> bool:
     return task.queue.endswith(FINISHED_SUFFIX) or bool(task.cancelled)
 
 
-def _split(task: wire.Task) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the arguments and the header."""
+def _decoded(text: bytes | Raw) -> dict[str, Any]:
+    """Return the fields of a JSON object. One that cannot be decoded does not affect the others."""
     try:
-        arguments = _decode_object(task.value or b"")
+        return _decode_object(text)
     except (MsgspecError, RecursionError):
-        return {}, {}
-    header = arguments.pop(_HEADER, None)
-    return arguments, header if isinstance(header, dict) else {}
+        return {name: workflows.readable(it) for name, it in fields_of(text).items()}
 
 
 def header_of(task: wire.Task) -> dict[str, Any]:
     """Return the header in a task's value."""
-    return _split(task)[1]
+    return _decoded(fields_of(task.value or b"").get(_HEADER, b""))
 
 
 def waits_of(status: bytes) -> workflows.Waits | None:
@@ -62,6 +60,16 @@ def waits_of(status: bytes) -> workflows.Waits | None:
         return workflows.decode_waits(status)
     except (MsgspecError, UnicodeDecodeError):
         return None
+
+
+class Logs(NamedTuple):
+    """The valid entries of a workflow's journal, and the first page of the inbox that follows them.
+
+    ``inbox`` is None if the journal has further entries, which cannot be read.
+    """
+
+    entries: Sequence[workflows.Entry]
+    inbox: LogPage | None
 
 
 class ForkOf(NamedTuple):
@@ -108,8 +116,8 @@ def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> 
     is_finished = has_ended(old) and not old.cancelled
     if not requeue_refusal(old):
         _refuse_to_bypass_requeue(old, entries, step)
-    if not (step or is_finished):
-        return forks.default_step(entries)
+    if not (step or is_finished) and (default := forks.default_step(entries)):
+        return default
     count = len(forks.rows_of(entries))
     if not 0 < step <= max(1, count + (not is_finished)):
         problem = f"there is no step {step}" if step else "name the first step to run again"
@@ -127,12 +135,12 @@ def _refuse_to_bypass_requeue(
     if undone := forks.unfinished_undo(entries):  # nothing else would retry it
         detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
         raise Refusal("invalid", detail)
-    if not step and _is_interrupted(entries):
+    if not step and is_interrupted(entries):
         detail = f"{old.id} was interrupted, and has not failed. Name a step, or fix the cause and run: {requeue}"
         raise Refusal("invalid", detail, field="step")
 
 
-def _is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
+def is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
     """Return whether a dead letter has no default step, because it has not failed.
 
     A fork would lose its unread signals, results of children and cancellation. Broken code would compensate it.
@@ -140,19 +148,21 @@ def _is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
 
-def fork_journal(
-    old: wire.Task, entries: Sequence[workflows.Entry], step: int, id_: str
-) -> list[workflows.Entry]:
-    """Return the journal of the fork ``id_``. Its seed comes from its only original, because its own id can recur."""
+def fork_journal(old: wire.Task, step: int, id_: str, logs: Logs) -> tuple[int, list[bytes]]:
+    """Return the :func:`fork_step` and the encoded journal of the fork ``id_``. Raises ``invalid``."""
+    if logs.inbox is None:  # its end may have compensations
+        raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
+    step = fork_step(old, logs.entries, step)
+    # The seed comes from the fork's only original, because its own id can recur.
     seed = workflows.run_of(old.id, old.created, 0) + "f"
-    return forks.forked_journal(entries, old.id, step, seed, id_)
+    return step, list(map(json.encode, forks.forked_journal(logs.entries, old.id, step, seed, id_)))
 
 
 def succession(
     old: wire.Task,
     origin: ForkOf,
     id_: str,
-    journal: Sequence[workflows.Entry],
+    journal: Sequence[bytes],
     limits: Limits,
     now_ms: int,
 ) -> wire.ModifyRequest:
@@ -198,7 +208,7 @@ def _forked_as(id_: str) -> str:
 
 
 def fork_parts(
-    task: wire.Task, journal: Sequence[workflows.Entry], copied: int, limits: Limits
+    task: wire.Task, journal: Sequence[bytes], copied: int, limits: Limits
 ) -> Iterator[wire.ModifyRequest]:
     """Yield the modifications that append the entries from ``copied`` on to an incomplete fork, and then start it."""
     change = wire.Change(
@@ -222,13 +232,10 @@ def fork_parts(
     )
 
 
-def _appends(
-    id_: str, journal: Sequence[workflows.Entry], start: int, limits: Limits
-) -> list[wire.Append]:
+def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> list[wire.Append]:
     """Return appends for as many entries from ``start`` on as fit beside the other two parts of a fork; at least one."""
     appends, size_bytes = list[wire.Append](), 0
-    for entry in journal[start : start + max(1, limits.max_operations - 2)]:
-        value = json.encode(entry)
+    for value in journal[start : start + max(1, limits.max_operations - 2)]:
         size_bytes += len(value)
         if appends and size_bytes > min(_FORK_BYTES, limits.max_body_bytes):
             break
@@ -269,7 +276,8 @@ def workflow_document(
     task: wire.Task, waits: workflows.Waits | None, now_ms: int
 ) -> WorkflowReport:
     """Return the document of a workflow, without its timeline."""
-    arguments, header = _split(task)
+    arguments, header = _decoded(task.value or b""), header_of(task)
+    arguments.pop(_HEADER, None)
     state = task.state
     assert state is not UNSET  # the task was read
     # Only a worker that runs steps has reported since its claim.
@@ -341,52 +349,3 @@ def for_msgpack(item: Any) -> Any:
     if isinstance(item, list):
         return list(map(for_msgpack, item))
     return max(-MAX_NUMBER, min(item, MAX_NUMBER)) if type(item) is int else item
-
-
-def _would_time_out(entries: Sequence[workflows.Entry], now_ms: int) -> bool:
-    """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
-    is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
-    return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
-
-
-def add_timeline(
-    workflow: WorkflowReport, entries: Sequence[workflows.Entry], is_whole: bool, now_ms: int
-) -> None:
-    """Add what the journal says to a workflow's document."""
-    try:
-        timeline = workflows.timeline(entries)
-        can_fork = is_whole and not (workflow.successor or workflow.parent)
-        if workflow.state in ("failed", "cancelled") and can_fork:
-            if not workflow.requeue_refusal and _would_time_out(entries, now_ms):
-                workflow.requeue_refusal = forks.fork_advice(workflow.id, "its timeout has passed")
-            if workflow.requeue_refusal or not _is_interrupted(entries):
-                workflow.fork_step = forks.default_step(entries)
-    except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
-        workflow.truncated = True
-        return
-    workflow.steps = timeline.steps
-    workflow.maps, workflow.signal_waits = timeline.maps, timeline.signal_waits
-    workflow.truncated = not is_whole
-    if workflow.state == "failed" and not workflow.parent and entries:
-        redone = [it for it in entries[-1].events if isinstance(it, workflows.Redo)]
-        unfinished = [
-            it.number for it in timeline.steps if it.state == "open" and it.kind == "step"
-        ]
-        workflow.repeats = sorted({*unfinished, *(n for it in redone for n in it.numbers)})
-
-
-def add_signals(
-    workflow: WorkflowReport, entries: Sequence[workflows.Entry], mail: Sequence[LogRecord]
-) -> None:
-    """Add the signals in the journal and the inbox to a workflow's document, after :func:`add_timeline`."""
-    try:
-        log = signals.SignalLog(entries)
-        for record in mail:
-            if record.type == "signal":
-                log.add_signal(signals.event_of(record), record.at)
-    except (MsgspecError, RecursionError):  # no worker has written this
-        workflow.truncated = True
-        return
-    workflow.signals = log.signals
-    if not workflow.truncated:
-        signals.settle(log.signals, workflow.state, can_requeue=not workflow.requeue_refusal)
