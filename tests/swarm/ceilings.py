@@ -6,15 +6,18 @@ from random import Random
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import optional_bytes
-from raftq_cluster.core.handlers.growth import TASK_BYTES
+from raftq_cluster.core.field_types import key_of, optional_bytes
+from raftq_cluster.core.tables.job_links import LINK_BYTES
+from raftq_cluster.core.handlers import live_workflows, task_keys
+from raftq_cluster.core.handlers.growth import TASK_BYTES, growth_of
+from raftq_cluster.core.log_records import INBOX, SIGNAL, encode
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import STORE_FULL, Modified, Outcome, Refused
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.request_header import Ceilings, PrefixCap, StoreLimit
 from tests.swarm.steps import require
+from tests.swarm.task_logs import read
 
-_MAX_OWN_MAIL_BYTES: Final = 400  # of a cancellation or an outcome in the swarm, without its result
 _ROOMS: Final = (-10_000, -300, 0, 30, 500, 2_000)
 
 
@@ -29,7 +32,7 @@ def _tasks_by_prefix(machine: Machine) -> Counter[str]:
     return Counter({prefix: usage.tasks for prefix, usage in machine.usage_by_prefix.items()})
 
 
-def _mail_count(machine: Machine) -> Counter[str]:
+def _inbox_ends(machine: Machine) -> Counter[str]:
     return Counter({id_: logs.inbox.end for id_, logs in machine.logs.items()})
 
 
@@ -55,9 +58,8 @@ class CeilingDrawer:
 
 
 def run_checking_ceilings(handler: Any, machine: Machine, operation: Any) -> Outcome:
-    """Run an operation, and check it against its ceilings if it is a modification that has some."""
-    has_ceilings = operation[0] == op.MODIFY and op.header_of(operation).ceilings
-    checker = _Checker(machine, op.Modify(*operation)) if has_ceilings else None
+    """Run an operation. If it is a modification, check it against what it was charged, and against its ceilings."""
+    checker = _Checker(machine, op.Modify(*operation)) if operation[0] == op.MODIFY else None
     outcome: Outcome = handler(machine, operation)
     if checker is not None:
         checker.check(outcome)
@@ -71,7 +73,9 @@ class _Checker:
         self._machine = machine
         self._modify = modify
         self._bytes, self._tasks = _bytes_by_prefix(machine), _tasks_by_prefix(machine)
-        self._mail = _mail_count(machine)
+        self._mail = _inbox_ends(machine)
+        applied, _ = live_workflows.split_cancellations(machine, modify)
+        self._charged = growth_of(machine, applied, task_keys.plan(machine, modify).duplicates)
         changes = starmap(op.Change, modify.changes)
         cancels = [it.id for it in changes if op.ChangeOptions(*it.options).cancel]
         self._cancelled = [machine.tasks[id_].row() for id_ in cancels if id_ in machine.tasks]
@@ -87,6 +91,19 @@ class _Checker:
                 self._bytes[home] += TASK_BYTES + own_bytes + logs.size_bytes
                 self._tasks[home] += 1
 
+    def _credit_own_writes(self, outcome: Modified) -> int:
+        """Return the size of what needs no space: cancellations, outcomes without results, and links between uses of a key."""
+        machine, before = self._machine, self._bytes.total()
+        for id_ in _inbox_ends(machine) - self._mail:
+            for record in read(machine, id_, INBOX).trimmed(self._mail[id_]).records:
+                if record.type != SIGNAL:
+                    prefix = prefix_of(machine.tasks[id_].queue.name)
+                    self._bytes[prefix] += len(encode(record._replace(value=b"")))
+        for row in outcome.inserted:
+            earlier = machine.task_keys.still_running(row.queue, key_of(row.optional))
+            self._bytes[prefix_of(row.queue)] += LINK_BYTES * len(earlier)
+        return self._bytes.total() - before
+
     def check(self, outcome: Any) -> None:
         modify, ceilings = self._modify, Ceilings(*op.header_of(self._modify).ceilings)
         if isinstance(outcome, Refused):
@@ -96,11 +113,13 @@ class _Checker:
         assert isinstance(outcome, Modified)
         store_bytes = self._bytes.total()
         self._credit_returns()
-        mail = _mail_count(self._machine) - self._mail
-        posts = Counter(posted.id for posted in outcome.posted if posted.accepted)
-        free_bytes = _MAX_OWN_MAIL_BYTES * (mail - posts).total()
+        free_bytes = self._credit_own_writes(outcome)
         sizes, tasks = _bytes_by_prefix(self._machine), _tasks_by_prefix(self._machine)
-        grown = [name for name in sizes if sizes[name] > self._bytes[name] + free_bytes]
+        grown = [name for name in sizes if sizes[name] > self._bytes[name]]
+        for prefix in grown:
+            charged = self._charged.by_prefix.get(prefix)
+            fits = charged and sizes[prefix] <= self._bytes[prefix] + charged.added_bytes
+            require(fits, "a prefix grows by more than it was charged", prefix, modify)
         is_new = op.starts_work(modify)
         is_covered = ceilings.prefixes is None or set(grown) <= set(ceilings.prefixes)
         require(is_covered, "a prefix grows without its cap", modify)

@@ -35,6 +35,7 @@ from tests.swarm.guarantees import SQS_QUEUE
 from tests.swarm.needs import NeedDrawer
 from tests.swarm.steps import Entry, Retry, Step
 from tests.swarm.streams import StreamDrawer
+from tests.swarm.teams import TeamDrawer
 
 OPERATIONS: Final[tuple[Any, ...]] = get_args(op.Operation)
 # The history changes no state, so it is no feature to draw: every other episode has it throughout.
@@ -111,6 +112,7 @@ class Generator:
         self._ceilings = CeilingDrawer(seed, machine)
         self._streams = StreamDrawer(seed, machine) if seed % 13 == 4 else None
         self._needs = NeedDrawer(seed, machine) if seed % 17 == 16 else None
+        self._teams = TeamDrawer(seed, machine) if seed % 17 == 12 else None
         self._has_history = seed % 2 == 0
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
         # As that doc's value, the first turns it off, and gives plain inserts a ``keep_ms``.
@@ -200,6 +202,8 @@ class Generator:
             yield self._streams.entry()
         if self._needs is not None:
             yield self._needs.entry()
+        if self._teams is not None:
+            yield self._teams.entry()
         if contest := self._contest_slot():
             yield contest
         if self._has_logs and self._random.random() < 0.4:

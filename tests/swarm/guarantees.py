@@ -40,6 +40,7 @@ from tests.swarm.needs import NeedChecker
 from tests.swarm.steps import is_finished, require
 from tests.swarm.streams import StreamChecker
 from tests.swarm.task_logs import LogChecker
+from tests.swarm.teams import checking_effects
 
 Rows = dict[str, TaskRow]
 SQS_QUEUE: Final = "/sqs/a"
@@ -431,7 +432,8 @@ class GuaranteeChecker:
         is_fenced = machine.prefixes.moving and operation[0] not in _PASS_THE_FENCE
         is_fenced = is_fenced and not moves.is_inseparable(machine)
         fenced = is_fenced and moves.contents(machine)
-        outcome = run_checking_ceilings(handler, machine, operation)
+        with checking_effects(machine, operation):
+            outcome = run_checking_ceilings(handler, machine, operation)
         if is_fenced:
             require(
                 fenced == moves.contents(machine),

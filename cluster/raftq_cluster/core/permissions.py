@@ -7,7 +7,7 @@ A grant is ``(pattern, permissions)``: a pattern of queue names, and a bit mask 
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from raftq_cluster.core.patterns import FINISHED_SUFFIX, SCHEDULES_SUFFIX, matches
+from raftq_cluster.core.patterns import matches
 
 READ: Final = 1
 INSERT: Final = 2
@@ -28,21 +28,9 @@ NAMES: Final[dict[int, str]] = {
 }
 ALL: Final = sum(NAMES)
 EVERYWHERE: Final = "*"  # the pattern of all queues
-# The queues of finished jobs and of schedules.
-_WORKER_SUFFIXES: Final = (FINISHED_SUFFIX, SCHEDULES_SUFFIX)
 
 Grant: TypeAlias = tuple[str, int]
 Grants: TypeAlias = Sequence[Grant]
-
-
-def is_worker_queue(queue: str) -> bool:
-    """Return whether workers trust the tasks in a queue. Adding one then needs ``CHANGE`` as well as ``INSERT``."""
-    return queue.endswith(_WORKER_SUFFIXES)
-
-
-def may_have_header(value: bytes) -> bool:
-    """Return False if a JSON value certainly lacks a job's header. JSON has only two spellings of its key, "#"."""
-    return b'"#"' in value or b'"\\u0023"' in value
 
 
 def allows(grants: Grants, permission: int, queue: str) -> bool:

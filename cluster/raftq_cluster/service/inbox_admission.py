@@ -14,7 +14,7 @@ from raftq_cluster.backends.api import InboxTask, Load
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
-from raftq_cluster.service.access.worker_data import is_worker_insert
+from raftq_cluster.service.access.worker_data import protected_queues
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.requests import modify_of
@@ -66,7 +66,7 @@ class InboxAdmission:
         for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
             if queue != insert.queue or not permission & granted:
                 refused = forbidden(permission, queue)
-        if is_worker_insert(insert) and not task.may_change:
+        if any(protected_queues(modify)) and not task.may_change:
             refused = forbidden(permissions.CHANGE, insert.queue)
         if refused is not None:
             raise Refusal(refused.code, refused.detail)

@@ -3,13 +3,10 @@
 import pytest
 from tests.conformance.workflows.test_workflow_verbs import (
     ORDER,
-    ask,
-    other_shard,
-    postgres,
-    raft,
     shop,
 )
 from tests.support.client.workers import serving, until
+from tests.support.in_process.services import ask, other_shard, postgres, raft
 from tests.support.in_process.shard_pair import client_of, joined_shards
 
 import raftq

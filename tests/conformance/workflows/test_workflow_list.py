@@ -5,14 +5,9 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from tests.conformance.workflows.test_workflow_verbs import (
-    ask,
     code_of,
-    other_shard,
-    postgres,
-    raft,
-    started,
-    token,
 )
+from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
 
 import raftq

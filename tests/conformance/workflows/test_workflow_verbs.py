@@ -2,77 +2,31 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
 import pytest
 import pytest_asyncio
-from msgspec import Raw, convert
+from msgspec import Raw
 from tests.support.client.workers import serving, until
-from tests.support.in_process.backend_subjects import NodeOverPostgres
+from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
-from tests.support.postgres.server import fresh_schema, shared_server
-from tests.support.virtual.disk import VirtualDisk
-from tests.support.virtual.raft_node import RaftNode
 
 import raftq
-from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.diagnostics import workflow_problems
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 
 ORDER = "/mail/order"
 
 
-@asynccontextmanager
-async def started(backend: Any) -> AsyncIterator[Service]:
-    service = Service(backend)
-    await service.start()
-    try:
-        yield service
-    finally:
-        await service.stop()
-
-
-@asynccontextmanager
-async def raft() -> AsyncIterator[Service]:
-    async with started(RaftNode(VirtualDisk()).backend) as service:
-        yield service
-
-
-@asynccontextmanager
-async def postgres() -> AsyncIterator[Service]:
-    async with (
-        fresh_schema(shared_server()) as database,
-        started(NodeOverPostgres(shared_server(), database).backend) as service,
-    ):
-        yield service
-
-
-@asynccontextmanager
-async def other_shard() -> AsyncIterator[Service]:
-    async with joined_shards(mail="mail") as shards:
-        yield shards["main"]
-
-
 @pytest_asyncio.fixture
 async def service() -> AsyncIterator[Service]:
     async with started(MemoryBackend(seed=1)) as made:
         yield made
-
-
-def token(service: Service, name: str, *grants: str) -> Any:
-    return AuthorizedService(service, Principal(name, parse_grants(grants)))
-
-
-async def ask(service: Any, verb: str, **fields: Any) -> Any:
-    return (await call(service, VERBS[verb], convert(fields, VERBS[verb].request), "json"))[1]
 
 
 async def code_of(service: Any, verb: str, **fields: Any) -> str:

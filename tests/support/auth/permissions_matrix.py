@@ -40,6 +40,8 @@ def requires(request: Any, permission: str, on: str = "Q") -> Rule:
 
 
 TASK: Final = {"id": "T", "version": 0}
+# Of that task, which needs ``change`` because it has a dependent.
+MOVE: Final = (Requirement("delete", is_told=False), Requirement("insert", "R"), Requirement("change"))
 ENTRY: Final = {"claims": 0, "position": 0, "value": 1}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
@@ -57,7 +59,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
         sees({"changes": [{**TASK, "err": "x"}]}, "change"),
         Rule(
             {"changes": [{**TASK, "queue": "R"}]},
-            (Requirement("delete", is_told=False), Requirement("insert", "R")),
+            (*MOVE, Requirement("read")),
         ),
         sees({"deletes": [TASK]}, "delete"),
         sees({"deletes": [TASK], "dry_run": True}, "delete"),
@@ -173,7 +175,7 @@ ENTROQ: Final[dict[str, tuple[Rule, ...]]] = {
         sees({"changes": [ENTROQ_CHANGE]}, "change"),
         Rule(
             {"changes": [{"oldId": ENTROQ_TASK, "newData": {"queue": "R"}}]},
-            (Requirement("delete", is_told=False), Requirement("insert", "R")),
+            MOVE,
         ),
         sees({"changes": [ENTROQ_CHANGE | {"mode": "CHANGE_LEASE"}]}, "change"),
         sees({"changes": [ENTROQ_CHANGE | {"mode": "CHANGE_RESET_CLAIMS"}]}, "change"),
@@ -219,7 +221,7 @@ SQS_REDRIVE: Final = {
 }
 _ANY: Final = "|".join(sorted(ALL))
 _TO_REDRIVE: Final = (
-    Requirement("admin"), Requirement("delete"), Requirement("insert", "R"), Requirement("change", "R"),
+    Requirement("admin"), Requirement("delete"), Requirement("change"), Requirement("read"), Requirement("insert", "R"),
 )  # fmt: skip
 
 

@@ -175,3 +175,18 @@ def test_insert_with_a_journal_needs_the_permission_to_change():
     assert table.send(*parts, header=only_insert).code == "forbidden"
     both = op.Header(grants=[(QUEUE, permissions.INSERT | permissions.CHANGE)])
     table.accepted(*parts, header=both)
+
+
+def test_cap_applies_to_logs_of_task_whose_move_is_redirected(table):
+    row = table.insert("/blog/a", "t", kind=WORKFLOW)
+    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("blog", None, 1_000)]))
+    write = op.Append("t", 0, 0, b"1" * 5_000)
+    refused = table.send(changing(row, queue="/shop/order", cancel="x"), write, header=header)
+    assert refused.code == "store_full"
+
+
+def test_cap_applies_to_signal_that_comes_with_a_requeue(table):
+    requeue = changing(dead_lettered(table), queue=QUEUE, err="")
+    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
+    refused = table.send(requeue, op.Post("flow", value=b"1" * 5_000), header=header)
+    assert refused.code == "store_full"

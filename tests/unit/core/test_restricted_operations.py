@@ -89,7 +89,7 @@ def test_restricted_move_needs_only_delete_on_source_and_insert_on_target() -> N
     table = TaskTable()
     table.insert("/a", "t")
     grants = (("/a", permissions.DELETE), ("/b", permissions.INSERT))
-    outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/b")])))
+    outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/b", value=b"1")])))
     assert isinstance(outcome, Modified)
     assert outcome.changed[0].queue == "/b"
 
@@ -212,8 +212,7 @@ def test_restricted_with_all_permissions_equals_unrestricted() -> None:
         ("/others", None, False),
         ("/others/job", None, True),
         ("/others/job", b'{"a":1}', False),
-        ("/others/job", b'{"#":{}}', True),
-        ("/others/job", rb'{"\u0023":{}}', True),
+        ("/mine/declared", None, True),
     ],
 )
 def test_restricted_move_needs_change_where_workers_would_trust_the_task(
@@ -221,6 +220,8 @@ def test_restricted_move_needs_change_where_workers_would_trust_the_task(
 ) -> None:
     table = TaskTable()
     table.insert("/mine/a", "t")
+    record = op.DocInsert("/mine/raftq-functions", "declared", "", "declared", value=b"{}")
+    table.do(op.Modify(op.MODIFY, (), "", more=op.More(op.DocParts([record]))))
     grants = (("/mine/a", permissions.ALL), (destination, permissions.INSERT))
     move = modify(changes=[op.Change("t", 0, destination, value=value)])
     outcome = table.do(guarded(grants, move))

@@ -15,11 +15,10 @@ from typing import Any, Final
 import pytest
 from msgspec import Raw, json
 from tests.support.in_process.node import ManualClock, running
+from tests.support.in_process.services import ask
 
 from raftq.wire import workflows
-from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 
@@ -27,13 +26,6 @@ Journal = list[dict[str, Any]]
 STEP: Final = ["step", "s", 0]
 START: Final = {"t": 1, "in": [["start", {}, "seed"]], "out": [STEP]}
 BEYOND_FLOATS: Final = Raw(b"1e999")
-
-
-async def ask(service: Any, verb: str, fmt: Format = "json", **fields: Any) -> Any:
-    """Call a verb, and decode its reply as a client does."""
-    document = decode(json.encode(fields), VERBS[verb].request, "json")
-    _, reply = await call(service, VERBS[verb], document, fmt)
-    return decode(encode(reply, fmt), VERBS[verb].reply, fmt)
 
 
 async def store_dead_letter(service: Any, journal: Journal, value: Any = None) -> None:

@@ -11,30 +11,26 @@ A modification can also make a task A wait for a task B, which is called a link 
 as missing, A would start too early. So A does wait, and only the response omits the link. The caller can still infer
 that B exists, because A does not start. Generated ids cannot be guessed, so this matters only for chosen ones.
 
+``move_permissions`` has what depends on more of a task than its queue.
+
 Operations arrive as plain tuples, so their fields are read by position.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import starmap
 from typing import NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import task_keys
+from raftq_cluster.core.handlers.move_permissions import facts_of, further_permissions
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE as MAY_CHANGE
 from raftq_cluster.core.permissions import CLAIM as MAY_CLAIM
 from raftq_cluster.core.permissions import DELETE as MAY_DELETE
 from raftq_cluster.core.permissions import INSERT as MAY_INSERT
-from raftq_cluster.core.permissions import (
-    NAMES,
-    READ,
-    Grants,
-    allows,
-    is_worker_queue,
-    may_have_header,
-)
+from raftq_cluster.core.permissions import NAMES, READ, Grants, allows
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq_cluster.core.tables.task_state import is_worker_queue, work_queue_of
 
 
 class RequiredPermission(NamedTuple):
@@ -68,6 +64,10 @@ def check_modification(state: State, grants: Grants, modify: op.Modify) -> set[s
             hidden.add(task_id)
         elif refused is None and task_id not in hidden:
             refused = forbidden(permission, queue)
+    if modify.changes or modify.more or state.logs:  # without logs, no task is a parent
+        for task_id, permission, queue in further_permissions(modify, facts_of(state)):
+            if refused is None and task_id not in hidden and not allows(grants, permission, queue):
+                refused = forbidden(permission & -permission, queue)  # the lowest bit
     return refused or _refuse_replacement(state, grants, modify) or hidden
 
 
@@ -116,15 +116,6 @@ def _awaited_ids(modify: op.Modify) -> list[str]:
     return [id_ for _, ids in op.links_of(modify) for id_ in ids]
 
 
-def _can_bring_header(queue: str, destination: str, value: bytes | None) -> bool:
-    """Return whether a move can bring a job's header from one prefix into a queue ``APP/NAME`` of another.
-
-    The state machine cannot read a task's value, which may be on disk. So a move without a new value counts too.
-    """
-    is_foreign = "/" in destination.lstrip("/") and prefix_of(destination) != prefix_of(queue)
-    return is_foreign and (value is None or may_have_header(value))
-
-
 def required_permissions(
     modify: op.Modify,
     queue_of: Callable[[str], str],
@@ -145,30 +136,31 @@ def required_permissions(
             yield RequiredPermission(id_, READ, queue, is_source=False)
         if id_ in appended:  # workers trust a journal
             yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=False)
-    for change in changes:
-        id_, _, destination = change[:3]
-        queue = queue_of(id_)
-        if not queue:
-            continue
-        if destination is None or destination == queue:
-            yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=True)
-        else:  # a move needs the permissions of a delete and of an insert
-            yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
-            yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)
-            # Workers trust all three. Positions 5 and 10 are Change.value and Change.expired_leases.
-            if (
-                is_worker_queue(destination)
-                or _can_bring_header(queue, destination, change[5])
-                or change[10]
-            ):
-                yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
+    for change in starmap(op.Change, changes):
+        if queue := queue_of(change.id):
+            yield from _of_change(change, queue)
     # Deletes, depends, appends, trims, emits and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _, _ in deletes]
+    others += [(id_, MAY_CHANGE) for id_, _, it in deletes if it and op.DeleteOptions(*it).result]
     others += [(depended_on, READ) for depended_on, _, _ in depends]
-    others += [(id_, MAY_CHANGE) for id_, _, _, _ in more.appends]
+    others += [(append[0], MAY_CHANGE) for append in more.appends]
     others += [(id_, MAY_CHANGE) for id_, _, _ in more.trims]
     others += [(emit[0], MAY_CHANGE) for emit in more.emits]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, permission in others:
         if queue := queue_of(id_):
             yield RequiredPermission(id_, permission, queue, is_source=True)
+
+
+def _of_change(change: op.Change, queue: str) -> Iterator[RequiredPermission]:
+    id_, destination, options = change.id, change.queue, op.ChangeOptions(*change.options)
+    if destination is None or destination == queue:
+        yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=True)
+        return
+    yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
+    yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)
+    # Neither a delete nor an insert can set these without ``change``.
+    if options.result or options.cancel or options.status is not None or change.reason_code:
+        yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=True)
+    if is_worker_queue(destination) or change.expired_leases:
+        yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)

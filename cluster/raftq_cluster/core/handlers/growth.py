@@ -87,6 +87,7 @@ def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> 
             tally.add(namespace, 0, size_bytes, size_bytes)
         return tally.growth
     modify: op.Modify = _new(op.Modify, operation)
+    tally.note_places(modify)
     for position, fields in enumerate(modify.inserts):
         if position not in duplicates:
             tally.add_insert(_new(op.Insert, fields))
@@ -115,10 +116,11 @@ def _removed_by(state: State, modify: op.Modify) -> set[str]:
 class _Tally:
     """Adds up the parts of one operation in ``growth``."""
 
-    __slots__ = ("_state", "growth")
+    __slots__ = ("_places", "_state", "growth")
 
     def __init__(self, state: State) -> None:
         self._state = state
+        self._places: dict[str, list[str]] = {}  # by task id
         self.growth = Growth(
             state.value_bytes + state.docs.size_bytes + len(state.tasks) * TASK_BYTES
         )
@@ -137,6 +139,29 @@ class _Tally:
         growth.added_tasks += tasks
         growth.added_bytes += size_bytes
         growth.error_bytes += error_bytes
+
+    def note_places(self, modify: op.Modify) -> None:
+        """Note for each inserted or moved task a queue in every prefix where it may be afterwards. All are charged."""
+        for insert in modify.inserts if modify.more else ():
+            self._places[insert[1]] = [insert[0]]
+        for change in starmap(op.Change, modify.changes):
+            task = self._state.tasks.get(change.id)
+            if task is None or change.queue is None:
+                continue
+            old, new = task.queue.name, change.queue
+            # The state machine may end such a task in its own done queue instead.
+            may_stay = prefix_of(new) != prefix_of(old) and (
+                op.ChangeOptions(*change.options).cancel != ""
+                or owes_outcome(task.traits.optional)
+                or cancellation.must_end(self._state, task)
+            )
+            self._places[task.id] = [new, old] if may_stay else [new]
+
+    def _places_of(self, id_: str) -> list[str]:
+        if id_ in self._places:
+            return self._places[id_]
+        task = self._task(id_)
+        return [] if task is None else [task.queue.name]
 
     def _task(self, id_: str) -> Task | None:
         task = self._state.tasks.get(id_)
@@ -158,20 +183,11 @@ class _Tally:
         if task is None:
             return
         options = op.ChangeOptions(*change.options)
-        old = task.queue.name
-        new = old if change.queue is None else change.queue
-        if prefix_of(new) == prefix_of(old):
-            self._add_contents(old, task, change, options)
-        else:
-            size_bytes = self._size_bytes(task)
-            self.add(new, 1, size_bytes)
-            self._add_contents(new, task, change, options)
-            # The state machine may end such a task in its own done queue instead, so the change must fit into both.
-            is_child = owes_outcome(task.traits.optional)
-            if options.cancel or is_child or cancellation.must_end(self._state, task):
-                self._add_contents(old, task, change, options)
-            else:
-                self.add(old, -1, -size_bytes)
+        size_bytes = self._size_bytes(task)
+        self.add(task.queue.name, -1, -size_bytes)
+        for place in self._places_of(task.id):
+            self.add(place, 1, size_bytes)
+            self._add_contents(place, task, change, options)
         self._add_result(task, options.result, is_error=bool(change.err))
 
     def _add_contents(
@@ -205,11 +221,11 @@ class _Tally:
     def _add_result(self, task: Task, result: bytes, *, is_error: bool) -> None:
         """Charge a child's result to its parent, into whose inbox it goes."""
         parent = self._state.parent_of(task) if result else None
-        if parent is not None:
-            self.add(parent.queue.name, 0, len(result), len(result) if is_error else 0)
+        for place in [] if parent is None else self._places_of(parent.id):
+            self.add(place, 0, len(result), len(result) if is_error else 0)
 
     def add_logs(self, modify: op.Modify, removed: Container[str]) -> None:
-        """Charge appends, emits, trims and posts to the queue in which their task will be, unless it is ``removed``."""
+        """Charge appends, emits, trims and posts to the places of their task, unless it is ``removed``."""
         state, more = self._state, op.more_of(modify)
         amounts = [(id_, ENTRY_BYTES + len(value)) for id_, _, _, value in more.appends]
         amounts += [(emit.id, streams.bytes_of(emit)) for emit in starmap(op.Emit, more.emits)]
@@ -219,15 +235,12 @@ class _Tally:
             task = mail.recipient(state, post)
             if task is None:
                 self.growth.is_complete = False
-            elif mail.receipt(task).accepted:
+            elif mail.receipt(task).accepted or task.id in self._places:  # it may be requeued
                 texts = post.name + post.signal_id + post.by + mail.sender_of(modify)
                 amounts.append((task.id, MAIL_BYTES + len(post.value) + len(texts.encode())))
-        queues = {insert[1]: insert[0] for insert in modify.inserts}
-        queues |= {change[0]: change[2] for change in modify.changes if change[2] is not None}
         for id_, size_bytes in amounts:
-            task = None if id_ in queues else self._task(id_)
-            if id_ not in removed and (id_ in queues or task is not None):
-                self.add(queues[id_] if task is None else task.queue.name, 0, size_bytes)
+            for place in [] if id_ in removed else self._places_of(id_):
+                self.add(place, 0, size_bytes)
 
     def add_docs(self, parts: op.DocParts) -> None:
         docs, sets = self._state.docs, set[tuple[str, str]]()

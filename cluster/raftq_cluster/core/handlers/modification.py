@@ -45,6 +45,7 @@ from raftq_cluster.core.field_types import (
     with_fields,
 )
 from raftq_cluster.core.handlers import cancellation, mail, parents, queue_limits
+from raftq_cluster.core.handlers.move_permissions import may_set_origin
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
     CHANGE,
@@ -62,6 +63,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue, is_sqs_queue
+from raftq_cluster.core.permissions import Grants
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
@@ -127,7 +129,9 @@ def failures(
 def commit(state: State, operation: op.Modify) -> Modified:
     """Apply a modification that has passed its checks: first the deletes, then the changes, then the inserts."""
     _, header, claimant, inserts, changes, deletes, _, _ = operation
-    by = op.header_of(operation).by if header else ""
+    by, grants = "", None
+    if header:
+        _, _, _, grants, by, _ = op.header_of(operation)
     tasks = state.tasks
     for id_, _, options in deletes:
         result = op.DeleteOptions(*options).result if options else b""
@@ -145,7 +149,7 @@ def commit(state: State, operation: op.Modify) -> Modified:
         caller = claimant or ANONYMOUS
         if state.settings.has_limits:
             rate_tokens = queue_limits.rate_tokens_needed(state, changes, caller)
-        changed = tuple([_apply_change(state, change, caller, by) for change in changes])
+        changed = tuple([_apply_change(state, change, caller, by, grants) for change in changes])
         if rate_tokens:
             queue_limits.consume_rate_tokens(state, rate_tokens, changed)
     inserted = _NO_ROWS
@@ -193,7 +197,8 @@ def preview(state: State, operation: op.Modify) -> Modified:
     """Return what ``commit`` would, except that inserted rows get no serial and changed rows keep their ``after``."""
     _, _, claimant, inserts, changes, _, _, _ = operation
     caller = claimant or ANONYMOUS
-    changed = [_result_of(state, state.tasks[change[0]], change, caller) for change in changes]
+    grants = op.header_of(operation).grants
+    changed = [_result_of(state, state.tasks[it[0]], it, caller, grants) for it in changes]
     inserted = [_new_row(state, insert) for insert in inserts]
     return Modified(tuple(inserted), tuple(changed))
 
@@ -276,7 +281,9 @@ def _check_targets(
             )
 
 
-def _apply_change(state: State, change: op.Change, caller: str, by: str) -> TaskRow:
+def _apply_change(
+    state: State, change: op.Change, caller: str, by: str, grants: Grants | None
+) -> TaskRow:
     """Change one task, and return its new row. ``by`` is "" unless that client acts for the caller.
 
     The tables of the state find and count a task by its fields. So the task leaves them while it has its old fields,
@@ -284,7 +291,7 @@ def _apply_change(state: State, change: op.Change, caller: str, by: str) -> Task
     """
     task = state.tasks[change[0]]
     options = op.ChangeOptions(*change[-1]) if change[-1] else _NO_OPTIONS
-    row = _result_of(state, task, change, caller)
+    row = _result_of(state, task, change, caller, grants)
     is_moved, had_ended = row.queue != task.queue.name, task.has_ended()
     is_by_holder = not by and caller == task.work.claimant
     event = _event(task, row, by or caller, state.now_ms, is_by_holder=is_by_holder)
@@ -349,10 +356,14 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     return (kind, task.queue.name, row.id, row.version, by, due_ms, to, error)
 
 
-def _result_of(state: State, task: Task, change: op.Change, caller: str) -> TaskRow:
+def _result_of(
+    state: State, task: Task, change: op.Change, caller: str, grants: Grants | None
+) -> TaskRow:
     """Return the row that results from a change, with the rules for children and suspensions."""
     old = task.row()
     new = _changed_row(state, old, change, caller)
+    if grants is not None and new.origin and not may_set_origin(state, grants, old, new.queue):
+        new = new._replace(origin="")
     if not (old.optional or change[-1]):
         return new
     if new.queue != old.queue:

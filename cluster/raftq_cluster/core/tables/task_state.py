@@ -35,6 +35,15 @@ def work_queue_of(queue: str, origin: str = "") -> str:
     return origin or queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
 
 
+def is_worker_queue(queue: str) -> bool:
+    """Return whether workers trust all tasks in a queue. Adding one then needs ``change`` as well as ``insert``.
+
+    A queue with ``gc=0`` that belongs to no function is not one of them: EntroQ's clients put expiring tasks there.
+    """
+    role = role_of(queue)
+    return role == "schedules" or (role == "done" and role_of(work_queue_of(queue)) != "done")
+
+
 def is_dead_lettered(role: Role, origin: str) -> bool:
     """Return whether a task with this ``origin`` is dead-lettered, given the role of its queue.
 

@@ -285,9 +285,10 @@ async def _checked_attributes(call: Call, path: str, given: dict[str, str]) -> d
         )
     if policy := definitions.redrive_policy(attributes):
         target = path_of_arn(policy.dead_letter_target_arn)
-        # The node will move messages on this client's behalf. A body with a job's recorded steps needs ``change``.
-        for permission, queue in ((DELETE, path), (INSERT, target), (CHANGE, target)):
-            await call.require(permission, queue)
+        # The node will move messages on this client's behalf, with all that a move can need.
+        for queue, permission in ((path, DELETE), (target, INSERT)):
+            for needed in (permission, CHANGE, READ):
+                await call.require(needed, queue)
         if (
             target == path
             or target.endswith(".fifo") != is_fifo

@@ -116,7 +116,8 @@ async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tup
     if moves:
         # The client that set the redrive policy had these permissions.
         await call.run(
-            moves, call.service.with_permissions(DELETE | INSERT | CHANGE, queue.path, target)
+            moves,
+            call.service.with_permissions(READ | DELETE | INSERT | CHANGE, queue.path, target),
         )
     return tuple(deliverable)
 

@@ -9,6 +9,8 @@ lacks.
    still refused, but its error names a permission that is really missing. A listing, or a read of tasks by id, is
    filtered instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these
    permissions alone but not together, none is granted.
+4. Only the state machine knows which further permissions a move needs (``move_permissions``). So the agent is asked
+   about all that it could need, separately, and those that it allows are granted too.
 
 An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. It and the state
 machine check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
@@ -32,8 +34,9 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.authorization import required_permissions
+from raftq_cluster.core.handlers.move_permissions import Facts, further_permissions
 from raftq_cluster.core.operations import Claim, Operation
-from raftq_cluster.core.outcomes import Outcome, Refused
+from raftq_cluster.core.outcomes import Outcome, Refused, TaskRow
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.permissions import (
     ADMIN,
@@ -42,6 +45,7 @@ from raftq_cluster.core.permissions import (
     NAMES,
     READ,
     SIGNAL,
+    Grant,
     Grants,
     allows_signal,
     covers,
@@ -49,7 +53,7 @@ from raftq_cluster.core.permissions import (
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
-from raftq_cluster.service.access.worker_data import is_worker_insert
+from raftq_cluster.service.access.worker_data import protected_queues
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
@@ -189,9 +193,12 @@ class PolicyService(AuthorizedService):
             Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
         """
         self.check_token()
-        requirements: set[Requirement] = set()
+        requirements, possible = set[Requirement](), set[Requirement]()
         for request in map(_unwrap, requests):
-            queues = await self._queues_of(_tasks_in(request))
+            rows = await self._rows_of(_tasks_in(request))
+            queues = {id_: row.queue for id_, row in rows.items()}
+            if isinstance(request, op.Modify):
+                possible.update(_possible_requirements(request, rows))
             requirements.update(
                 requirement
                 for requirement in (
@@ -200,18 +207,13 @@ class PolicyService(AuthorizedService):
                 )
                 if isinstance(request, _Listing) or not requirement.pattern.endswith("*")
             )
-        missing = [
-            requirement
-            for requirement in requirements
-            if not covers(self._grants, requirement.permission, requirement.pattern)
-        ]
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
-        granted = (
-            await self._granted_permissions(claimant, missing, is_listing=is_listing)
-            if missing
-            else ()
-        )
+        granted: list[Grant] = []
+        # Step 4 must not grant what the agent has refused before.
+        further = _missing(possible, [*self._grants, *_grants_of(requirements)])
+        for missing in filter(None, (_missing(requirements, self._grants), further)):
+            granted += await self._granted_permissions(claimant, missing, is_listing=is_listing)
         self.check_token()
         return AuthorizedService(
             self._service, self.principal, digest=self._digest, waits=self._waits, granted=granted
@@ -280,19 +282,32 @@ class PolicyService(AuthorizedService):
             raise Refusal("unavailable", "the policy agent of this node does not answer")
         return answer
 
-    async def _queues_of(self, ids: Sequence[str]) -> Mapping[str, str]:
-        """Return the queue of each task that exists."""
+    async def _rows_of(self, ids: Sequence[str]) -> Mapping[str, TaskRow]:
+        """Return the tasks that exist, without their values."""
         if not ids:
             return {}
         query = queries.Tasks(
             queue="", claimant="", ids=tuple(ids), limit=len(ids), omit_values=True
         )
         rows = (await self._service.read(query, tenant=self.tenant)).value
-        return {row.id: row.queue for row in rows}
+        return {row.id: row for row in rows}
 
 
 def _grants_of(requirements: Iterable[Requirement]) -> Grants:
     return [(requirement.pattern, requirement.permission) for requirement in requirements]
+
+
+def _missing(requirements: Iterable[Requirement], grants: Grants) -> list[Requirement]:
+    return [it for it in requirements if not covers(grants, it.permission, it.pattern)]
+
+
+def _possible_requirements(modify: op.Modify, rows: Mapping[str, TaskRow]) -> Iterator[Requirement]:
+    worst_case = Facts(rows.get, has_logs=bool, has_dependents=bool, is_declared=bool)
+    for _id, any_of, queue in further_permissions(modify, worst_case):
+        if not queue.endswith("*"):
+            yield from (
+                Requirement(permission, queue) for permission in NAMES if permission & any_of
+            )
 
 
 def _unwrap(request: Any) -> Any:
@@ -364,8 +379,8 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
     required = required_permissions(request, lambda id_: queues.get(id_, ""))
     for _id, permission, queue, _is_source in required:
         yield Requirement(permission, queue)
-    for insert in filter(is_worker_insert, request.inserts):
-        yield Requirement(CHANGE, insert.queue)
+    for queue in protected_queues(request):
+        yield Requirement(CHANGE, queue)
     # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
     for insert in request.inserts:
         if op.InsertOptions(*insert.options).key_rule in op.REPLACING_RULES:

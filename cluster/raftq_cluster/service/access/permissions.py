@@ -6,7 +6,7 @@ existing task. So the header of changes, deletes, depends and renewals carries t
 evade the check.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +18,7 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
-from raftq_cluster.service.access.worker_data import is_worker_insert, is_worker_namespace
+from raftq_cluster.service.access.worker_data import is_worker_namespace, protected_queues
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
@@ -52,13 +52,12 @@ def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | N
     return None
 
 
-def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | None:
-    for insert in inserts:
+def _destination_refusal(grants: Grants, modify: op.Modify) -> Refused | None:
+    for insert in modify.inserts:
         if not allows(grants, permissions.INSERT, insert.queue):
             return forbidden(permissions.INSERT, insert.queue)
-        if is_worker_insert(insert) and not allows(grants, permissions.CHANGE, insert.queue):
-            return forbidden(permissions.CHANGE, insert.queue)
-    return None
+    queue = next(protected_queues(modify, grants), None)
+    return None if queue is None else forbidden(permissions.CHANGE, queue)
 
 
 def _authorize_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
@@ -67,7 +66,7 @@ def _authorize_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
 
 def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
     """Check the inserts and the docs. The state machine checks the rest, unless the token may do that everywhere."""
-    refused = _insert_refusal(caller.grants, modify.inserts)
+    refused = _destination_refusal(caller.grants, modify)
     if refused is not None:
         return refused
     needed = 0
@@ -79,11 +78,10 @@ def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
     for insert in modify.inserts:
         if insert.options:  # it may wait for a task, or replace one
             needed = permissions.ALL
-    for change in modify.changes:  # it may be a move, or wait for a task
-        needed |= permissions.CHANGE | permissions.DELETE | permissions.INSERT
-        needed |= permissions.READ if change.options else 0
-    if modify.deletes:
-        needed |= permissions.DELETE
+    if modify.changes:  # one may be a move, or wait for a task
+        needed |= permissions.CHANGE | permissions.DELETE | permissions.INSERT | permissions.READ
+    if modify.deletes:  # one may give a child its outcome
+        needed |= permissions.DELETE | permissions.CHANGE
     if modify.depends:
         needed |= permissions.READ
     return _signed(caller, modify, needed)

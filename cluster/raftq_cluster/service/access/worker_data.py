@@ -1,15 +1,16 @@
-"""Recognise the inserts that would forge what only workers write. They need the permission ``change``. Pure.
+"""Recognise the inserts and moves that would forge what only workers write. They need the permission ``change``. Pure.
 
 Workers and clients believe these things, so a client that may only enqueue must not be able to produce them:
 
 - The tasks in some queues: finished jobs with their results, and schedules. The state machine
-  knows these queues (``core.permissions``), because a move can fill them too.
+  knows these queues (``core.tables.task_state``), because a move can fill them too.
 - The docs with the records of functions.
 - Some fields in the header of a job, the object under the key "#" of its value: its progress, result, and so on.
 
 ``tests/unit/service/test_forged_inserts.py`` takes these names from the client, and fails if it gets a new one.
 """
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -17,7 +18,8 @@ from msgspec import Raw
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
-from raftq_cluster.core.permissions import is_worker_queue, may_have_header
+from raftq_cluster.core.permissions import CHANGE, Grants, allows
+from raftq_cluster.core.tables.task_state import is_worker_queue
 
 WORKER_FIELDS: Final = frozenset(
     (
@@ -33,11 +35,16 @@ WORKER_FIELDS: Final = frozenset(
 _decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-def is_worker_insert(insert: op.Insert) -> bool:
-    """Return whether only workers may make this insert."""
-    return is_worker_queue(insert.queue) or (
-        insert.encoding == op.JSON and _has_fields(insert.value)
-    )
+def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
+    """Yield the queues into which a modification puts what only workers write, unless the grants allow that."""
+    for insert in modify.inserts:
+        is_protected = is_worker_queue(insert.queue) or _has_fields(insert.value, insert.encoding)
+        if is_protected and not allows(grants, CHANGE, insert.queue):
+            yield insert.queue
+    for change in modify.changes:  # most come from workers, and have a header
+        queue, value = change.queue, change.value or b""
+        if queue and not allows(grants, CHANGE, queue) and _has_fields(value, change.encoding):
+            yield queue
 
 
 def is_worker_namespace(namespace: str) -> bool:
@@ -45,8 +52,9 @@ def is_worker_namespace(namespace: str) -> bool:
     return namespace.lstrip("/").endswith(FUNCTIONS_SUFFIX)
 
 
-def _has_fields(value: bytes) -> bool:
-    if not may_have_header(value):  # so few values are parsed
+def _has_fields(value: bytes, encoding: int) -> bool:
+    # Few values are parsed, because JSON has only two spellings of the header's key.
+    if encoding != op.JSON or (b'"#"' not in value and b'"\\u0023"' not in value):
         return False
     try:
         header = _decode_object(value).get("#")

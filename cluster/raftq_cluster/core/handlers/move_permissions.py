@@ -1,0 +1,127 @@
+"""Keep a move from granting what a delete and an insert would not.
+
+As in EntroQ, a move needs ``delete`` on its source and ``insert`` on its destination (``authorization``). But unlike
+those two, it keeps the task, with all that the task owns or is linked to. So a move to another function also needs:
+
+    because the task                                          on the source        on the destination
+    keeps its value, error or other data                      read or claim
+    is *linked*: it has logs, a key, a parent or dependents   change
+    brings logs or a parent                                                        read and change
+    keeps its value, with any job header, into an app                              read and change
+
+A function's work, dead-letter and done queues count as one place, so a requeue needs nothing more. Even there, a linked
+task gets a new value, and a child an outcome, only with ``change``.
+"""
+
+from collections.abc import Callable, Iterator
+from itertools import starmap
+from typing import Final, NamedTuple
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import WORKFLOW, key_of, owes_outcome
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.permissions import CHANGE, CLAIM, READ, Grants, allows
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.task_state import role_of, work_queue_of
+
+_TRUSTED: Final = (CHANGE, READ)
+
+
+class Facts(NamedTuple):
+    """What the rules need to know about a task, by its id, and about a work queue."""
+
+    row: Callable[[str], TaskRow | None]
+    has_logs: Callable[[str], bool]
+    has_dependents: Callable[[str], bool]
+    is_declared: Callable[[str], bool]
+
+
+def facts_of(state: State) -> Facts:
+    """Return the facts of a state."""
+    return Facts(
+        lambda id_: state.tasks[id_].row() if id_ in state.tasks else None,
+        lambda id_: id_ in state.logs,
+        lambda id_: id_ in state.links.dependents,
+        lambda queue: queue in state.docs.functions,
+    )
+
+
+def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, int, str]]:
+    """Yield what a modification needs beyond ``required_permissions``: a task's id, any one of some bits, and a queue."""
+    more = op.more_of(modify)
+    journaled = [*[append[0] for append in more.appends], *[trim[0] for trim in more.trims]]
+    written = {*journaled, *[post[0] for post in more.posts], *[emit[0] for emit in more.emits]}
+    for change in starmap(op.Change, modify.changes):
+        row = facts.row(change.id)
+        if row is not None and change.queue is not None and change.queue != row.queue:
+            has_status = op.ChangeOptions(*change.options).status is not None
+            gets_logs = has_status or row.id in written or ("" in written and row.kind == WORKFLOW)
+            for permission, queue in _of_move(row, change, change.queue, facts, gets_logs):
+                yield row.id, permission, queue
+    for (
+        id_,
+        _,
+        _,
+    ) in modify.deletes:  # any client can give the holder's name, and that delete is a success
+        row = facts.row(id_)
+        is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
+        if row is not None and is_by_holder and owes_outcome(row.optional):
+            yield id_, CHANGE, row.queue
+    # A requeue or a cancellation takes a dead letter's journal to the workers of its function or origin.
+    inserted = {insert[1]: insert[0] for insert in modify.inserts}
+    for id_ in dict.fromkeys(journaled):
+        row = facts.row(id_)
+        for queue in (inserted.get(id_, ""),) if row is None else (row.queue, row.origin):
+            if queue:
+                yield id_, CHANGE, work_queue_of(queue)
+
+
+def _of_move(
+    row: TaskRow, change: op.Change, destination: str, facts: Facts, gets_logs: bool
+) -> Iterator[tuple[int, str]]:
+    has_logs, is_child = gets_logs or facts.has_logs(row.id), owes_outcome(row.optional)
+    is_linked = has_logs or is_child or key_of(row.optional) != "" or facts.has_dependents(row.id)
+    if _stays(row, destination):
+        # The requeue of a job that has ended removes the outcome from its value.
+        may_be_rewritten = role_of(row.queue) == "done" and row.kind != WORKFLOW
+        is_rewritten = is_linked and change.value is not None and not may_be_rewritten
+        if is_rewritten or (is_child and (change.err or role_of(destination) != "work")):
+            yield CHANGE, row.queue
+    else:
+        if is_linked or (row.kind and role_of(destination) == "done"):
+            yield CHANGE, row.queue
+        # The state machine cannot look for a header, because the value may be on disk.
+        if has_logs or is_child or (change.value is None and _enters_app(row, destination, facts)):
+            yield from [(permission, destination) for permission in _TRUSTED]
+        if gets_logs or (has_logs and row.kind == WORKFLOW):
+            yield CHANGE, work_queue_of(destination)
+    keeps_data = (
+        change.value is None or (change.err is None and row.err) or row.optional or has_logs
+    )
+    if keeps_data and work_queue_of(destination) != work_queue_of(row.queue):
+        yield READ if row.kind == WORKFLOW else READ | CLAIM, row.queue
+
+
+def _stays(row: TaskRow, destination: str) -> bool:
+    """Return whether a task stays with its function, or returns to it from a dead-letter queue of the same prefix."""
+    is_return = destination == row.origin and prefix_of(destination) == prefix_of(row.queue)
+    is_return = is_return and role_of(destination) == "work"
+    return is_return or work_queue_of(destination) == work_queue_of(row.queue)
+
+
+def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
+    """Return whether a queue is that of a declared function, or could be one (``APP/NAME``) of another team."""
+    is_foreign = "/" in destination.lstrip("/") and prefix_of(destination) != prefix_of(row.queue)
+    return is_foreign or facts.is_declared(work_queue_of(destination))
+
+
+def may_set_origin(state: State, grants: Grants, row: TaskRow, destination: str) -> bool:
+    """Return whether a move with an error may make the task a dead letter of its source.
+
+    Otherwise it becomes an ordinary task with that error. It is not refused, because EntroQ's clients send a task's last
+    error with every change.
+    """
+    if _stays(row, destination) or not _enters_app(row, destination, facts_of(state)):
+        return True
+    return all(allows(grants, permission, destination) for permission in _TRUSTED)

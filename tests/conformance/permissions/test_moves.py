@@ -1,0 +1,142 @@
+"""A move grants nothing: on a Raft node, on PostgreSQL, through another shard, and with a policy agent."""
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
+
+import pytest
+import pytest_asyncio
+from tests.support.in_process.services import ask, other_shard, postgres, raft, token
+
+from raftq_cluster.auth.policy_agent import PolicyAgent
+from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.core.permissions import allows
+from raftq_cluster.service.access.authorization import AuthorizedWaits
+from raftq_cluster.service.access.opa import PolicyService
+from raftq_cluster.service.refusals import Refusal
+
+pytestmark = pytest.mark.asyncio
+
+ORDER, KYC, OWN = "/shop/order", "/shop/kyc", "/blog/a"
+SHOP: Final = ("all:/shop/*",)
+PARTNER: Final = ("all:/blog/*", "all:/shop/partner", f"insert:{ORDER}", "insert:order")
+RETRY: Final = (
+    "read,insert,delete:/shop/*",
+    "all:/blog/*",
+)  # the manual's, for a member of another team
+FORGED: Final = {"value": "FORGED"}
+Tokens = Callable[..., Any]
+
+
+class GrantingAgent(PolicyAgent):
+    grants: Any = ()
+
+    async def allows(self, principal: Principal, claimant: str, requirements: Any) -> bool:
+        return all(allows(self.grants, it.permission, it.pattern) for it in requirements)
+
+
+def by_policy(service: Any, name: str, *grants: str) -> Any:
+    agent = GrantingAgent("")
+    agent.grants = parse_grants(grants)
+    return PolicyService(
+        service, Principal(name, ()), agent, digest="", waits=AuthorizedWaits(service)
+    )
+
+
+SUBJECTS: Final = {
+    "raft": (raft, token),
+    "postgres": (postgres, token),
+    "other_shard": (lambda: other_shard("shop, blog, order"), token),
+    "policy_agent": (raft, by_policy),
+}
+
+
+@pytest_asyncio.fixture(params=SUBJECTS)
+async def tokens(request: pytest.FixtureRequest) -> AsyncIterator[Tokens]:
+    start, authorized = SUBJECTS[request.param]
+    async with start() as service:
+        yield lambda *grants: authorized(service, "team", *grants)
+
+
+def entry(id_: str) -> dict[str, Any]:
+    return {"id": id_, "claims": 0, "position": 0, "value": {"t": 1}}
+
+
+def change(id_: str, version: int = 0, **fields: Any) -> dict[str, Any]:
+    return {"changes": [{"id": id_, "version": version, **fields}]}
+
+
+async def insert(client: Any, queue: str, id_: str, **fields: Any) -> None:
+    await ask(client, "modify", inserts=[{"queue": queue, "id": id_, "value": {}, **fields}])
+
+
+async def assert_forbidden(client: Any, request: dict[str, Any], needs: str) -> None:
+    with pytest.raises(Refusal, match=f"needs the permission {needs}"):
+        await ask(client, "modify", **request)
+
+
+async def test_move_cannot_bring_logs(tokens: Tokens) -> None:
+    partner = tokens(*PARTNER)
+    for source, destination in [(OWN, ORDER), ("/shop/partner", ORDER), (OWN, "order")]:
+        for log in ("appends", "posts"):
+            id_ = f"{log}{len(source + destination)}"
+            write = {log: [entry(id_) if log == "appends" else {"id": id_, "name": "approved"}]}
+            move = change(id_, queue=destination, value={"cents": 999}, force=True)
+            await insert(partner, source, id_, kind="workflow")
+            await assert_forbidden(partner, move | write, f"change on queue {destination}")
+            await ask(partner, "modify", **write)
+            await assert_forbidden(partner, move, f"change on queue {destination}")
+            await ask(tokens(*PARTNER, f"read,change:{destination}"), "modify", **move)
+
+
+async def test_move_with_insert_alone_is_a_delete_and_an_insert(tokens: Tokens) -> None:
+    """EntroQ's clients move in this way: they always send the value and the error."""
+    await insert(tokens(*PARTNER), OWN, "t")
+    mover = tokens(f"delete:{OWN}", "insert:/shop/*", f"delete:{ORDER}")
+    await ask(mover, "modify", **change("t", queue=ORDER, value={"cents": 1}, err="retried once"))
+    job = await ask(tokens(*SHOP), "job", id="t")
+    assert (job.queue, job.state) == (ORDER, "waiting")
+    await ask(mover, "modify", **change("t", 1, queue="/shop/old/gc=0", value=1, err=""))
+
+
+async def test_move_cannot_forge_outcome_of_child(tokens: Tokens) -> None:
+    shop, retry = tokens(*SHOP), tokens(*RETRY)
+    await insert(shop, ORDER, "p")
+    await ask(
+        shop, "modify", appends=[entry("p")], inserts=[{"queue": KYC, "id": "c", "parent": "p"}]
+    )
+    for request in (
+        change("c", queue=f"{KYC}/gc=0", result=FORGED),
+        change("c", queue=f"{KYC}/gc=0"),
+        change("c", queue=f"{KYC}/err", err="FORGED"),
+        change("c", queue=OWN),
+        {"deletes": [{"id": "c", "version": 0, "result": FORGED}]},
+    ):
+        await assert_forbidden(retry, request, "change")
+    await ask(shop, "claim", queues=[KYC], claimant="w")
+    as_worker = {"claimant": "w", "deletes": [{"id": "c", "version": 1}]}
+    await assert_forbidden(retry, as_worker, "change")
+    await ask(shop, "modify", **as_worker)
+
+
+async def test_move_cannot_take_data_out_of_queue_that_token_may_not_read(tokens: Tokens) -> None:
+    await insert(tokens(*SHOP), ORDER, "t")
+    move = change("t", queue=OWN)
+    await assert_forbidden(tokens("all:/blog/*", "delete:/shop/*"), move, f"read on queue {ORDER}")
+    await ask(tokens("all:/blog/*", "claim,delete:/shop/*"), "modify", **move)
+
+
+async def test_dead_letter_in_own_queue_gets_no_journal_for_its_origin(tokens: Tokens) -> None:
+    """A cancellation or a requeue would take that journal to the origin's workers."""
+    retry = tokens(*RETRY)
+    await insert(retry, ORDER, "t")
+    await ask(retry, "modify", **change("t", queue=OWN, err="E"))
+    await assert_forbidden(retry, {"appends": [entry("t")]}, f"change on queue {ORDER}")
+
+
+async def test_retry_token_requeues_workflow_but_cannot_rewrite_it(tokens: Tokens) -> None:
+    shop, retry = tokens(*SHOP), tokens(RETRY[0])
+    await insert(shop, ORDER, "t", key="k")
+    await ask(shop, "modify", appends=[entry("t")], **change("t", queue=f"{ORDER}/err", err="E"))
+    for fields in ({"value": {"cents": 1}}, {"status": {}}, {"cancel": "why"}):
+        await assert_forbidden(retry, change("t", 1, queue=ORDER, force=True, **fields), "change")
+    assert (await ask(retry, "requeue", ids=["t"])).results[0].outcome == "requeued"
