@@ -405,7 +405,8 @@ def test_token_page_shows_permissions(shop: Shop) -> None:
     page = shop.open("token.html", token="reader")
     expect(page.locator("h1")).to_have_text("reader has read-only access")
     expect(page.get_by_role("row", name="View tasks, errors and events read all")).to_be_visible()
-    expect(page.get_by_role("row", name="Delete and cancel tasks delete none")).to_be_visible()
+    for row in ("cancel jobs and workflows change none", "Send signals to workflows signal none"):
+        expect(page.get_by_role("row", name=row)).to_be_visible()
     page.context.close()
     assert shop.errors == []
 

@@ -8,8 +8,9 @@ const PERMISSIONS = [
   ['read', 'View tasks, errors and events'],
   ['insert', 'Add tasks'],
   ['claim', 'Claim and process tasks'],
-  ['change', 'Edit waiting tasks'],
-  ['delete', 'Delete and cancel tasks'],
+  ['change', 'Edit tasks; cancel jobs and workflows'],
+  ['delete', 'Delete tasks; with insert, move and requeue them'],
+  ['signal', 'Send signals to workflows'],
   ['admin', 'Pause queues and change their settings'],
 ]
 
@@ -45,7 +46,7 @@ class Token extends Page {
           : 'This node has no tokens file, so any client that can reach it has all permissions.',
       })}
       ${section('Permissions', '', table('permissions', [['Action'], ['Permission'], ['Queues']], PERMISSIONS.map(row)))}
-      ${section(name ? 'Create a token' : 'Enable authentication', 'run on each node', html`
+      ${section(name ? 'Create a token' : 'Enable authentication', 'then copy tokens.toml to every node', html`
         <div class="commands">
           <rq-command line="raftq token new NAME --grant 'read:*' --file tokens.toml"></rq-command>
           ${!name && html`<rq-command line="raftqd --tokens tokens.toml"></rq-command>`}
