@@ -19,6 +19,7 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
 from raftq_cluster.core.tables.task_fields import NO_WORK
 from raftq_cluster.core.tables.task_lists import WAITING
+from raftq_cluster.core.tables.task_logs import names_bytes
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL
 from tests.swarm.admission import goes_on, is_admitted
@@ -101,7 +102,10 @@ def _size_bytes(machine: Machine, task: Task) -> int:
     fields = OptionalFields(*task.traits.optional)
     texts = (*_values(machine, task), task.traits.err, fields.headers, fields.key)
     need_bytes = NEED_BYTES * len(fields.needs.split())
-    return sum(map(len, texts)) + need_bytes + LINK_BYTES * len(task.traits.after or ())
+    name_bytes = names_bytes(machine.logs_of(task.id).only_signals)
+    return (
+        sum(map(len, texts)) + need_bytes + name_bytes + LINK_BYTES * len(task.traits.after or ())
+    )
 
 
 def _stored_bytes(machine: Machine, task: Task) -> int:

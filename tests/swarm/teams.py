@@ -56,7 +56,9 @@ class TeamDrawer:
 
     def entry(self) -> Entry:
         """Return an operation of the worker, and some of the teams, unless the service refuses them."""
-        operations = [self._pick((self._insert, self._insert, self._claim, self._write))()]
+        operations = [
+            self._pick((self._insert, self._insert, self._claim, self._write, self._change))()
+        ]
         for id_ in self._ids()[:-_MAX_TASKS]:
             delete = op.Delete(id_, 0, op.DeleteOptions(force=True))
             operations.append(op.Modify(op.MODIFY, (), HOLDER, deletes=[delete]))
@@ -97,7 +99,8 @@ class TeamDrawer:
 
     def _logs(self, id_: str, chance: float) -> Any:
         value = self._value()
-        parts = self._some(chance, appends=[op.Append(id_, 0, 0, value)])
+        only_signals = self._pick((None, None, (), ("paid",)))
+        parts = self._some(chance, appends=[op.Append(id_, 0, 0, value, only_signals)])
         parts |= self._some(
             chance / 3, posts=[op.Post(id_, name="paid", value=value)], emits=[op.Emit(id_, 0, 0, [value])],
             trims=[op.Trim(id_, self._pick((JOURNAL, INBOX)), 0)],
@@ -115,7 +118,9 @@ class TeamDrawer:
             if self._random.random() < 0.15:
                 deletes.append(op.Delete(id_, 0, op.DeleteOptions(**options)))
                 continue
-            options |= self._some(0.1, cancel="why", status=b"1", reset_claims=True)
+            options |= self._some(0.2, cancel="why") | self._some(
+                0.1, status=b"1", reset_claims=True
+            )
             fields = self._some(
                 0.5, value=self._value(), err=self._pick(("", "boom")), arrival=op.DELAY
             )
@@ -135,6 +140,7 @@ class _Seen(NamedTuple):
     inbox: Log
     other_logs: tuple[int, bytes]  # the end of its stream, and its status
     has_dependents: bool
+    only_signals: tuple[str, ...] | None
 
     def has_logs(self) -> bool:
         return bool(self.journal.end or self.inbox.end or any(self.other_logs))
@@ -148,6 +154,7 @@ def _observe(machine: Machine) -> dict[str, _Seen]:
         id_: _Seen(
             task.row(), log(id_, JOURNAL), log(id_, INBOX),
             (machine.logs_of(id_).stream.end, machine.logs_of(id_).status), id_ in machine.links.dependents,
+            machine.logs_of(id_).only_signals,
         )
         for id_, task in machine.tasks.items()
         if machine.find_task(id_)
@@ -200,6 +207,7 @@ class _Checker:
     def _check_mail(self, old: _Seen, new: _Seen) -> None:
         for record in new.inbox.trimmed(old.inbox.end).records:
             if record.type == SIGNAL:
+                require(old.only_signals != (), "an unwanted signal is accepted", self._operation)
                 self._needs(
                     "a signal is sent", MAY_SIGNAL | CHANGE, old.row.origin or old.row.queue
                 )

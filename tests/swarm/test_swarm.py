@@ -9,12 +9,12 @@ from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import (
     cancellation,
+    growth,
     idempotency,
     leases,
     live_workflows,
     mail,
     modification,
-    growth,
     move_permissions,
     state_import,
     streams,
@@ -413,7 +413,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "if _stays(row, destination):",
         "if destination == row.queue + '/gc=0': pass\n    elif _stays(row, destination):",
         "without permission, a child gets an outcome",
-        12,
+        1899,
     ),
     "logs are charged to the queue that a request names": (
         growth._Tally.add_logs,

@@ -35,9 +35,10 @@ _NO_NODE_REACHABLE: Final = Advice(
     UNAVAILABLE,
     "check that a node is running (raftqd dev starts one), and that --url or RAFTQ_URL has its address",
 )
-_QUEUE_FULL: Final = Advice(
-    ERROR, "finish or delete tasks, or raise the limit: raftq queues set QUEUE --max-tasks N"
-)
+_BY_LIMIT: Final = {
+    "max_tasks": "finish or delete tasks, or raise the limit: raftq queues set QUEUE --max-tasks N",
+    "max_unread_bytes": "see which signals the workflow waits for, and has not read: raftq get ID",
+}
 _ADVICE: Final[dict[str, Advice]] = {
     "bad_request": Advice(USAGE),
     "invalid": Advice(USAGE),
@@ -95,8 +96,8 @@ def _advice(error: "RaftqError") -> Advice:
         key = getattr(error, "idempotency_key", "")
         next_step = f"run the command again with --idempotency-key {key}" if key else ""
         return Advice(OUTCOME_UNKNOWN, next_step)
-    if error.code == "store_full" and error.limit_name == "max_tasks":
-        return _QUEUE_FULL
+    if error.code == "store_full" and error.limit_name in _BY_LIMIT:
+        return Advice(ERROR, _BY_LIMIT[error.limit_name])
     return _ADVICE.get(error.code, Advice(ERROR))
 
 

@@ -18,12 +18,14 @@ class Append:
 
     ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal. The task's version
     does not matter, and stays as it is. With ``claims=0``, you append to a task that was never claimed.
+    Until the next append, the task accepts ``only_signals`` with these names, at most 100; by default, all.
     """
 
     id: str
     claims: int
     position: int
     value: object
+    only_signals: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,11 @@ def add_log_parts(
         value = encode_json(append.value, max_value_bytes)
         request.appends.append(
             documents.Append(
-                id=append.id, claims=append.claims, position=append.position, value=value
+                id=append.id,
+                claims=append.claims,
+                position=append.position,
+                value=value,
+                only_signals=append.only_signals,
             )
         )
     for trim in trims:

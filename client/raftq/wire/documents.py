@@ -271,12 +271,17 @@ class Append(Document):
     ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal. With ``claims`` 0,
     you append to a task that was never claimed, or that the request inserts. Several appends to one task need
     consecutive positions.
+
+    With ``only_signals``, signals with other names are refused with ``store_full`` until the next append.
     """
 
     id: Id
     claims: Attempt
     position: Position
     value: Raw
+    only_signals: (
+        Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=100)] | None
+    ) = None
 
 
 class Emit(Document):

@@ -57,6 +57,7 @@ class WorkflowHandle(Job[R_co]):
             wait: return True only when the body has received the value, and otherwise raise. At most 4 minutes.
 
         Raises:
+            Overloaded: the workflow has too many unread signals (``max_unread_bytes``). Nothing was sent.
             SignalDropped: with ``wait``, if the value has the wrong type, or the workflow has ended without reading
                 it, had already failed, or does not exist.
             TimeoutError: ``wait`` has passed. The signal is still buffered; send it with the same ``id`` to wait longer.

@@ -97,6 +97,8 @@ class Journal:
         self.length = self.size_bytes = 0
         self.unread = 0
         """How many records the inbox had at the last read, less those that entries have taken since."""
+        self.only_signals: tuple[str, ...] | None = None
+        """That of the next appends."""
         self.has_stream = False  # whether an earlier claim has emitted
         self.last_status = wire.Waits()  # at the claim
         self._services = services
@@ -205,11 +207,14 @@ class Journal:
         self.size_bytes += len(text)
         self._last_text = bytes(text)
 
+    def _append_of(self, position: int, entry: wire.Entry | Raw) -> Append:
+        return Append(self._task.id, self._task.claims, position, entry, self.only_signals)
+
     def _parts(self, draft: Draft, text: Raw | None = None) -> Modification:
         task = self._task
         trim = Trim(task.id, "inbox", self._inbox_start + draft.mail_count)
         return Modification(
-            appends=[Append(task.id, task.claims, self._end, text or draft.entry), *draft.appends],
+            appends=[self._append_of(self._end, text or draft.entry), *draft.appends],
             trims=[trim] if draft.mail_count else [],
             inserts=draft.inserts,
             changes=draft.changes,
@@ -248,7 +253,7 @@ class Journal:
         task = self._task
         parts = Modification() if self._deferred is None else self._parts(self._deferred[0])
         positions = enumerate(entries, self._end + len(parts.appends))
-        appends = [Append(task.id, task.claims, position, entry) for position, entry in positions]
+        appends = [self._append_of(position, entry) for position, entry in positions]
         modification = replace(
             parts,
             changes=ending.modification.changes,

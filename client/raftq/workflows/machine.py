@@ -37,6 +37,7 @@ from raftq.workflows.compatibility import CodeChanged, difference, for_replay
 from raftq.workflows.fork_point import ForkPoint
 from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
 from raftq.workflows.matching import describe, is_optional
+from raftq.workflows.signal_backlog import SignalBacklog
 from raftq.workflows.signal_types import name_of_type
 
 _IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
@@ -195,6 +196,7 @@ class Machine:
         self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
         self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
         self._dropped_ids: set[str] = set()
+        self._backlog = SignalBacklog()
 
     # --- for the runner -------------------------------------------------------------------------
 
@@ -331,6 +333,10 @@ class Machine:
         self._noted_waiting = self._receiving()
         self._note_held(self._changes_of_held())
         self._clear_notes()
+
+    def accepted_signals(self) -> tuple[str, ...] | None:
+        """Return the names of the signals that the journal has room for, or None for all."""
+        return self._backlog.accepted(name for names in self.receivers.values() for name in names)
 
     def is_duplicate(self, event: Event) -> bool:
         """Return whether an event is a signal that the workflow has seen before."""
@@ -536,13 +542,15 @@ class Machine:
 
     def take_signal(self, names: Sequence[str], type_: Any) -> TakenSignal | None:
         """Return the oldest unread signal with one of these names. Drop other types."""
+        self._backlog.note_receive(names)
         while arrival := next((at for at, it in self._signals.items() if it.name in names), 0):
             signal = self._signals.pop(arrival)
+            self._backlog.add(signal, -1)
             self._signals_taken[signal.name] += 1
             which = f"{self._signals_taken[signal.name]} {signal.name}"
             was_accepted = self._recorded_signals.get(which)
             if was_accepted is False:
-                self._dropped_ids.add(signal.identity())
+                self._drop(signal)
                 continue
             try:
                 value = decode(
@@ -551,7 +559,7 @@ class Machine:
                     f"its value does not have the type {name_of_type(type_)}",
                 )
             except Exception as error:  # noqa: BLE001 - the checks of a type can raise anything
-                self._dropped_ids.add(signal.identity())
+                self._drop(signal)
                 reason = headline(error).removeprefix("TypeError: ")[:_MAX_REASON_CHARS]
                 self.read_signals[which] = reason
                 if was_accepted:
@@ -560,6 +568,10 @@ class Machine:
                 self.read_signals[which] = ""
                 return TakenSignal(signal, which, arrival, value)
         return None
+
+    def _drop(self, signal: wire.Signal) -> None:
+        self._dropped_ids.add(signal.identity())
+        self._backlog.discard(signal)
 
     def receiver(self, names: Sequence[str], type_: Any) -> asyncio.Future[Any]:
         """Return a future that the next signal with one of these names completes.
@@ -672,12 +684,13 @@ class Machine:
         if signal.id:
             self._signal_ids[signal.identity()] = signal.digest()
         self._signals[self.loop.runs] = signal
+        self._backlog.add(signal)
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():
                 receiver.set_result(None)
 
     def _on_duplicate(self, _: wire.Duplicate) -> None:
-        pass
+        self._backlog.discard(None)
 
     def _on_seen(self, seen: wire.Seen) -> None:
         self._signal_ids |= zip_longest(seen.ids, seen.digests, fillvalue="")

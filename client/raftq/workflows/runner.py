@@ -260,6 +260,7 @@ class Runner:
             now_ms, events = await self._collect()
             mail_count = sum(each.is_mail for each in events)
             fed = self._feed(now_ms, self._within_limits(now_ms, events))
+            self._journal.only_signals = machine.accepted_signals()
             expects_mail = self._expects_mail(mail_count)
             if fed and not expects_mail and self._is_last_entry(now_ms):
                 self._defer(now_ms, fed, mail_count)

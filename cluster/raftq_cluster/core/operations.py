@@ -346,13 +346,15 @@ class DocParts(NamedTuple):
 class Append(NamedTuple):
     """Add an entry with the JSON ``value`` to a task's journal, which must end at ``position``.
 
-    ``claims`` is the task's count of claims, which identifies the caller's claim; see ``handlers/task_logs``.
+    ``claims`` is the task's count of claims, which identifies the caller's claim; see ``handlers/task_logs``. Until the
+    next append, the task accepts ``only_signals`` with these names, unless that is None; see ``handlers/mail``.
     """
 
     id: str
     claims: Count
     position: Count
     value: bytes
+    only_signals: tuple[str, ...] | None = None
 
 
 class Trim(NamedTuple):
@@ -574,7 +576,7 @@ def is_new_work(operation: Any) -> bool:
     if operation[0] != MODIFY:
         return False
     modify, docs = _new(Modify, operation), docs_of(operation)
-    by_holder = any(claims for _, claims, _, _ in more_of(modify).appends)
+    by_holder = any(claims for _, claims, *_ in more_of(modify).appends)
     has_others = by_holder or modify.changes or modify.deletes or docs.changes or docs.deletes
     return bool(modify.inserts or docs.inserts) and not has_others
 

@@ -41,7 +41,11 @@ def requires(request: Any, permission: str, on: str = "Q") -> Rule:
 
 TASK: Final = {"id": "T", "version": 0}
 # Of that task, which needs ``change`` because it has a dependent.
-MOVE: Final = (Requirement("delete", is_told=False), Requirement("insert", "R"), Requirement("change"))
+MOVE: Final = (
+    Requirement("delete", is_told=False),
+    Requirement("insert", "R"),
+    Requirement("change"),
+)
 ENTRY: Final = {"claims": 0, "position": 0, "value": 1}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}

@@ -9,6 +9,7 @@ import pytest
 
 import raftq
 from raftq.client import calls
+from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.wire import workflows as wire
 from raftq.workflows.signal_types import MAX_TYPES, describe_types
 from raftq_cluster.service import signal_waits
@@ -219,3 +220,67 @@ def test_describe_types_is_bounded_and_survives_types_without_schema():
         None,
         {"type": "boolean"},
     ]
+
+
+@pytest.fixture
+def impatient():
+    """A send raises at once instead of waiting for capacity."""
+    token = WAITS_FOR_CAPACITY.set(False)
+    yield
+    WAITS_FOR_CAPACITY.reset(token)
+
+
+def flood(handle, name, between=lambda: None, **options):
+    """Send large signals until one is refused, and return how many were accepted, and the limit."""
+    for count in range(70):
+        try:
+            handle.send(name, "x" * 260_000, **options)
+        except raftq.Overloaded as error:
+            return count, error.limit_name
+        between()
+    return 70, ""
+
+
+def test_send_is_refused_while_the_inbox_is_full(jobs, order, impatient):
+    handle = order.enqueue()
+    assert flood(handle, "comment") == (4, "max_unread_bytes")
+    jobs.advance()
+    assert handle.send("approval", Decision(approved=True), wait="5s")
+
+
+def test_unread_signals_refuse_their_sender_and_spare_the_workflow(app, jobs, impatient):
+    @app.workflow
+    async def rounds(flow, left: int) -> str:
+        await flow.receive("next")
+        await flow.sleep("1h")
+        if left:
+            flow.restart(left - 1)
+        for _ in range(5):
+            await flow.receive("comment")
+        return await flow.receive("end", str)
+
+    handle = rounds.enqueue(2)
+    assert flood(handle, "comment", jobs.advance) == (5, "max_unread_bytes")
+    for _ in range(3):
+        assert flood(handle, "comment", jobs.advance) == (0, "max_unread_bytes")
+        assert handle.send("next")
+        jobs.advance()
+        jobs.advance("1h")
+    assert handle.send("other")  # the backlog is gone
+    handle.send("end", "done")
+    jobs.advance()
+    assert handle.result() == "done"
+
+
+@pytest.mark.slow
+def test_dropped_signals_refuse_their_sender_before_the_journal_is_full(jobs, order, impatient):
+    handle = order.enqueue()
+    assert flood(handle, "approval", jobs.advance) == (33, "max_unread_bytes")
+    assert handle.read().state == "suspended"
+
+
+@pytest.mark.slow
+def test_duplicate_signals_do_not_fill_the_journal(jobs, order, impatient):
+    handle = order.enqueue()
+    assert flood(handle, "comment", jobs.advance, id="1") == (70, "")
+    assert handle.send("approval", Decision(approved=True), wait="5s")

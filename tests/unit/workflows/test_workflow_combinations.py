@@ -170,7 +170,7 @@ def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_m
 
     handle = order.enqueue(Checked())
     jobs.advance()
-    for _ in range(6):
+    for _ in range(4):
         handle.send("noise", "x" * 250_000)
     assert handle.cancel()
     jobs.advance()

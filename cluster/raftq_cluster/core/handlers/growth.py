@@ -14,12 +14,13 @@ from typing import Any, Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import NEED_BYTES, optional_bytes, owes_outcome
 from raftq_cluster.core.handlers import cancellation, job_links, mail, streams
-from raftq_cluster.core.log_records import ENTRY_BYTES, MAIL_BYTES
+from raftq_cluster.core.log_records import ENTRY_BYTES
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES, charged_name
 from raftq_cluster.core.tables.job_links import LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_logs import names_bytes
 
 # The memory of a task without its value and error text (scripts/bench, core). If it were not counted, a full store
 # would accept any number of empty tasks.
@@ -227,7 +228,10 @@ class _Tally:
     def add_logs(self, modify: op.Modify, removed: Container[str]) -> None:
         """Charge appends, emits, trims and posts to the places of their task, unless it is ``removed``."""
         state, more = self._state, op.more_of(modify)
-        amounts = [(id_, ENTRY_BYTES + len(value)) for id_, _, _, value in more.appends]
+        amounts = [
+            (it.id, ENTRY_BYTES + len(it.value) + names_bytes(it.only_signals))
+            for it in starmap(op.Append, more.appends)
+        ]
         amounts += [(emit.id, streams.bytes_of(emit)) for emit in starmap(op.Emit, more.emits)]
         for id_, log, position in more.trims:
             amounts.append((id_, -state.logs_of(id_).log(log).bytes_before(position)))
@@ -236,8 +240,7 @@ class _Tally:
             if task is None:
                 self.growth.is_complete = False
             elif mail.receipt(task).accepted or task.id in self._places:  # it may be requeued
-                texts = post.name + post.signal_id + post.by + mail.sender_of(modify)
-                amounts.append((task.id, MAIL_BYTES + len(post.value) + len(texts.encode())))
+                amounts.append((task.id, mail.bytes_of(post, modify)))
         for id_, size_bytes in amounts:
             for place in [] if id_ in removed else self._places_of(id_):
                 self.add(place, 0, size_bytes)

@@ -9,6 +9,10 @@ or delete is refused. So a suspended task has no unread mail, and a workflow doe
 
 A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
 signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
+
+A full journal fails its workflow, so a sender must be refused before that. The inbox has a limit. The holder moves all
+mail into the journal, and only it knows how much of that the body has not read. If that is too much, its append names the
+signals that the body still wants (``only_signals``).
 """
 
 from collections.abc import Sequence
@@ -18,7 +22,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, is_suspended, reason_code_of, with_fields
-from raftq_cluster.core.log_records import SIGNAL, LogRecord
+from raftq_cluster.core.log_records import MAIL_BYTES, SIGNAL, LogRecord
 from raftq_cluster.core.outcomes import (
     CHANGE,
     DELETE,
@@ -28,6 +32,7 @@ from raftq_cluster.core.outcomes import (
     Posted,
     Refused,
     TaskRow,
+    store_full,
 )
 from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, allows_signal
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
@@ -38,6 +43,8 @@ from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
 from raftq_cluster.core.tables.task_state import work_queue_of
 
+MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.workflows``
+_RECORD_BYTES: Final = 400  # likewise: counted for each record, which limits their number
 _RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
 _NO_RELEASE: Final = Refused(
     "invalid", "suspend needs an arrival time or a delay, and cannot go with a move or with after"
@@ -101,6 +108,33 @@ def receipt(task: Task) -> Posted:
     """
     is_over = task.pos == DELETED or task.has_ended() or task.is_cancelled()
     return Posted(task.id, not (is_over or task.is_dead_lettered()), task.queue.name)
+
+
+def bytes_of(post: op.Post, operation: op.Modify) -> int:
+    """Return what a post adds to its inbox."""
+    texts = post.name + post.signal_id + post.by + sender_of(operation)
+    return MAIL_BYTES + len(post.value) + len(texts.encode())
+
+
+def backlog_refusal(state: State, operation: op.Modify, tasks: Sequence[Task]) -> Refused | None:
+    """Refuse the posts to the ``tasks`` if one of these has too much unread mail."""
+    sizes: dict[str, int] = {}
+    changed = {change[0] for change in operation.changes}  # a dead letter may be requeued
+    for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
+        if not (receipt(task).accepted or task.id in changed):
+            continue
+        logs = state.logs_of(task.id)
+        if task.id not in sizes:
+            inbox = logs.inbox
+            sizes[task.id] = inbox.bytes_before(inbox.end) + _RECORD_BYTES * (
+                inbox.end - inbox.start
+            )
+        sizes[task.id] += _RECORD_BYTES + bytes_of(post, operation)
+        is_wanted = logs.only_signals is None or post.name in logs.only_signals
+        if sizes[task.id] > MAX_UNREAD_BYTES or not is_wanted:
+            why = f", and the workflow {task.id} has too many signals that it has not consumed"
+            return store_full("max_unread_bytes", MAX_UNREAD_BYTES, why)
+    return None
 
 
 def deliver(state: State, operation: op.Modify, tasks: Sequence[Task]) -> tuple[Posted, ...]:

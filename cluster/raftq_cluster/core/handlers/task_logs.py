@@ -52,7 +52,7 @@ def failures(
     caller = caller_of(operation)
     inserted = {one[1] for at, one in enumerate(operation.inserts) if at not in duplicates}
     counts: dict[str, int] = {}  # of the earlier appends, by task id
-    for index, (id_, claims, position, _) in enumerate(more.appends):
+    for index, (id_, claims, position, *_) in enumerate(more.appends):
         task: Task | None = None if id_ in hidden else state.tasks.get(id_)
         if task is not None:
             reason = _why_no_append(state, task, caller, claims)
@@ -114,7 +114,7 @@ def write_to_existing(state: State, operation: op.Modify) -> list[op.Append]:
 
 def append_all(state: State, appends: Sequence[op.Append]) -> None:
     """Add entries to the journals of existing tasks, which makes these workflows."""
-    for id_, _, _, value in appends:
+    for id_, _, _, value, only_signals in appends:
         task = state.tasks[id_]
         if task.traits.kind != WORKFLOW:
             state.save(task)
@@ -123,4 +123,8 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
             state.count_contents(task)
             state.workflows.add(task, state.logs_of(id_).status)
         state.append_record(task, LogRecord(ENTRY, state.now_ms, value))
+        if only_signals != state.logs_of(id_).only_signals:
+            logs = state.open_logs(task)
+            logs.set_only_signals(only_signals)
+            state.count_logs(task, logs, 1)
         state.admit(task)

@@ -43,6 +43,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     WAITING,
     Record,
 )
+from raftq_cluster.core.tables.task_logs import names_bytes
 
 # Limits of one part, chosen so that applying it takes about a millisecond and several parts fit into a log entry.
 MAX_PART_RECORDS: Final = 256
@@ -171,7 +172,7 @@ def _size(record: Record) -> int:
         return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR]) + len(headers)
     if kind == LOGS:
         _, _id, status = record[:3]
-        return RECORD_BYTES + len(status)
+        return RECORD_BYTES + len(status) + names_bytes(record[-1])
     if kind in (CHUNK, TAIL):
         return RECORD_BYTES + len(record[-1])
     if kind == DOC:

@@ -205,12 +205,13 @@ class RecordLoader:
         return task
 
     def _begin_logs(self, record: Record) -> None:
-        _, id_, status, cancel_end, journal_start, inbox_start, attempt_start = record
+        _, id_, status, cancel_end, journal_start, inbox_start, attempt_start, only_signals = record
         state, task = self._state, self._owner_of(record)
         if id_ in state.logs:
             raise MachineError(f"the logs of {id_!a} are duplicated or out of order")
         logs = state.open_logs(task)
         state.write_status(task, logs, status)
+        logs.set_only_signals(only_signals)
         logs.cancel_end, logs.attempt_start = cancel_end, attempt_start
         for log, start in ((logs.journal, journal_start), (logs.inbox, inbox_start)):
             log.start = log.tail_start = log.end = start

@@ -25,6 +25,7 @@ SEAL_BYTES: Final = 4_096
 MAX_STATUS_BYTES: Final = 32 * 1024
 STREAM_KEEP_MS: Final = 300_000  # the least time for which an ended task with a stream is kept
 
+_NAME_BYTES: Final = 60  # the memory of a string without its characters
 _MAX_DIGITS: Final = 20  # of a position
 _by_start: Final = attrgetter("start")
 
@@ -61,6 +62,11 @@ def describe_value(id_: str) -> str:
     """Name the value of a task or chunk in a message, as in "the journal of task t1"."""
     task_id, _, place = id_.partition(" ")
     return f"the {place.partition(' ')[0] or 'value'} of task {task_id}"
+
+
+def names_bytes(names: tuple[str, ...] | None) -> int:
+    """Return what ``only_signals`` adds to the size of the store."""
+    return sum([_NAME_BYTES + len(name) for name in names or ()])
 
 
 class SavedLog(NamedTuple):
@@ -128,6 +134,7 @@ class SavedLogs(NamedTuple):
     inbox: SavedLog
     stream: SavedLog
     attempt_start: int
+    only_signals: tuple[str, ...] | None
 
 
 @mypyc_attr(acyclic=True)
@@ -135,8 +142,8 @@ class TaskLogs:
     """The logs and the status of the task ``id``."""
 
     __slots__ = (
-        "attempt_start", "cancel_end", "epoch", "id", "inbox", "journal", "size_bytes", "status", "stored_bytes",
-        "stream", "stream_bytes",
+        "attempt_start", "cancel_end", "epoch", "id", "inbox", "journal", "only_signals", "size_bytes", "status",
+        "stored_bytes", "stream", "stream_bytes",
     )  # fmt: skip
 
     def __init__(self, id_: str, epoch: int) -> None:
@@ -148,7 +155,8 @@ class TaskLogs:
         self.stream_bytes = 0
         self.status = b""  # JSON that the holder has set; b"" if there is none
         self.cancel_end = 0  # the position after the last cancellation in the inbox
-        # Of chunks, tails and status, and the part of that on disk. So moving a task does not visit its chunks.
+        self.only_signals: tuple[str, ...] | None = None  # that of the last ``Append``
+        # Of all of the above, and the part of that on disk. So moving a task does not visit its chunks.
         self.size_bytes = self.stored_bytes = 0
 
     def log(self, name: str) -> Log:
@@ -225,11 +233,22 @@ class TaskLogs:
         self.size_bytes += len(status) - len(self.status)
         self.status = status
 
+    def set_only_signals(self, names: tuple[str, ...] | None) -> None:
+        self.size_bytes += names_bytes(names) - names_bytes(self.only_signals)
+        self.only_signals = names
+
     def saved(self) -> SavedLogs:
         """Return a copy, for a snapshot."""
         journal, inbox, stream = self.journal.saved(), self.inbox.saved(), self.stream.saved()
         return SavedLogs(
-            self.id, self.status, self.cancel_end, journal, inbox, stream, self.attempt_start
+            self.id,
+            self.status,
+            self.cancel_end,
+            journal,
+            inbox,
+            stream,
+            self.attempt_start,
+            self.only_signals,
         )
 
 
