@@ -406,21 +406,21 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "gets_logs or facts.has_logs(row.id)",
         "gets_logs",
         "without permission, logs arrive",
-        12,
+        29,
     ),
-    "a child succeeds in a done queue of no function without permission": (
+    "an awaited task succeeds in a done queue of no function without permission": (
         move_permissions._of_move,
         "if _stays(row, destination):",
         "if destination == row.queue + '/gc=0': pass\n    elif _stays(row, destination):",
-        "without permission, a child gets an outcome",
-        1899,
+        "without permission",
+        46,
     ),
     "logs are charged to the queue that a request names": (
         growth._Tally.add_logs,
         "self._places_of(id_)",
         "self._places_of(id_)[:1]",
         "a prefix grows by more than it was charged",
-        12,
+        114,
     ),
     "a retry runs again": (
         idempotency.run_once,
