@@ -410,8 +410,8 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "an awaited task succeeds in a done queue of no function without permission": (
         move_permissions._of_move,
-        "if _stays(row, destination):",
-        "if destination == row.queue + '/gc=0': pass\n    elif _stays(row, destination):",
+        "    if stays or",
+        "    if destination == row.queue + '/gc=0': pass\n    elif stays or",
         "without permission",
         46,
     ),

@@ -40,7 +40,7 @@ SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's
 FORK_OF: Final = "fork_of"
 UNREADABLE: Final = "<unreadable>"  # stands for a value that cannot be decoded, such as 1e999
 _UID_BYTES: Final = 10
-_MAX_TIME_MS: Final = 2**53
+_MAX_NUMBER: Final = 2**53
 _MAX_NAME_CHARS: Final = 200  # of a worker or a signal, which many rows of a timeline can repeat
 # An entry can begin waits again without naming them. So their output has a budget, to which each entry adds.
 _WAIT_BYTES: Final = 100  # without its names
@@ -377,7 +377,7 @@ def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
     """Decode a journal that any client may have written. No function that reads the result raises for its content.
 
     The result ends before an entry that no worker could have written, because the later ones may refer to its commands.
-    It has at most ``max_items`` entries, events and commands together.
+    It has at most ``max_items`` entries, events and commands together. Its values are ``Raw``, except for numbers.
     """
     entries, count = list[Entry](), 0
     with suppress(msgspec.MsgspecError, RecursionError):
@@ -385,6 +385,7 @@ def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
             max_items -= 1 + len(entry.events) + len(entry.commands) + len(entry.cancelled)
             if max_items < 0 or not _is_valid(entry, count):
                 break
+            _encode_values(entry)
             entries.append(entry)
             count += len(entry.commands)
     return entries
@@ -399,18 +400,40 @@ def _is_valid(entry: Entry, count: int) -> bool:
         elif isinstance(event, Redo):
             numbers += [*event.numbers, event.failed] if event.failed else event.numbers
     return (
-        0 <= entry.time <= _MAX_TIME_MS
+        0 <= entry.time <= _MAX_NUMBER
         and all(0 < number <= count for number in numbers)
+        and all(0 <= it <= _MAX_NUMBER for row in entry.commands for it in (row.undoes, row.map))
         and all(type(row.arguments) is int for row in entry.commands if row.kind == "timer")
     )
 
 
-def readable(value: Raw) -> Any:
-    """Return a decoded JSON value, or ``UNREADABLE``."""
+def _encode_values(entry: Entry) -> None:
+    """A decoded value can take fifty times the memory of its text."""
+
+    def encode(owner: Struct, *names: str) -> None:
+        for name in names:
+            if isinstance(value := getattr(owner, name), list | dict) and value:
+                setattr(owner, name, Raw(msgspec.json.encode(value)))
+
+    entry.waiting = entry.waiting and entry.waiting[:MAX_NOTED_RECEIVES]
+    for row in entry.commands:
+        encode(row, "arguments")
+    for event in entry.events:
+        if isinstance(event, Done):
+            encode(event, "zones")
+        elif isinstance(event, Failed):
+            encode(event.error, "args", "fields")
+        elif isinstance(event, Start):
+            encode(event, "parents")
+
+
+def readable(value: bytes | Raw) -> Raw:
+    """Return a JSON value if clients can decode it, and otherwise ``UNREADABLE`` as JSON."""
     try:
-        return msgspec.json.decode(value)
+        msgspec.json.decode(value)
     except (msgspec.MsgspecError, RecursionError):
-        return UNREADABLE
+        return Raw(msgspec.json.encode(UNREADABLE))
+    return Raw(bytes(value))
 
 
 class FailedAttempt(Struct):
@@ -632,4 +655,4 @@ def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
 
 
 def _as_time(ms: int) -> int:
-    return max(0, min(ms, _MAX_TIME_MS))
+    return max(0, min(ms, _MAX_NUMBER))

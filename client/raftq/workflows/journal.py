@@ -17,6 +17,7 @@ from msgspec import Raw
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, NotFound, Overloaded
+from raftq.jobs.job_state import done_queue
 from raftq.model.task_logs import Append, Trim
 from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire import workflows as wire
@@ -51,6 +52,17 @@ async def read_journal(client: AsyncClient, id_: str) -> list[wire.Entry]:
     except NotFound:
         return []
     return [wire.decode_entry(text) for text in texts]
+
+
+async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list[wire.Entry]:
+    """Return the journal of a child of ``function``. It is empty if another task has taken the id, even during the read."""
+
+    async def versions() -> list[tuple[int, int]]:
+        tasks = await client.tasks(id=id_, omit_values=True)
+        return [(it.created, it.version) for it in tasks if it.queue == done_queue(function)]
+
+    before, entries = await versions(), await read_journal(client, id_)
+    return entries if before and before == await versions() else []
 
 
 async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]:

@@ -42,7 +42,7 @@ from raftq.workflows import children, compatibility, status
 from raftq.workflows.attempts import Attempt, StepEnvironment
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
-from raftq.workflows.journal import Draft, Journal, count_fitting, read_journal
+from raftq.workflows.journal import Draft, Journal, count_fitting, read_ended_child
 from raftq.workflows.machine import CHILD_KINDS, Body, Command, Machine
 from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.values import to_raw
@@ -493,7 +493,8 @@ class Runner:
         copies: list[Append] = []
         for command in [command for command in inserts if command.resumes]:
             client = self._services.client
-            entries = await through_outages(client, partial(read_journal, client, command.resumes))
+            read = partial(read_ended_child, client, command.resumes, command.row.name)
+            entries = await through_outages(client, read)
             if has_failed(entries) and (id_ := inserts[command].id):
                 entries = copy_of(entries, command.resumes)
                 copies += [Append(id_, 0, position, it) for position, it in enumerate(entries)]

@@ -18,6 +18,7 @@ from raftq.wire.signals import SignalLog, received, settle
 from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq.wire.workflows import MAX_CARRIED_IDS, Signal, decode_entry
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.workflows import requeue_refusal
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows import MAX_READ_BYTES, Call, Store, size_of
@@ -117,7 +118,7 @@ class _Watch:
         if page.start != self._start:  # it has restarted
             self._log, self._start, self._size_bytes = SignalLog(only=self._event), page.start, 0
         self._size_bytes += (size_bytes := size_of(page))
-        await self._store.compute(size_bytes, partial(self._add, page))
+        await compute(self._store.client, size_bytes, partial(self._add, page))
         self._position = page.position + len(page.records)
         return bool(self._position >= page.end)
 

@@ -60,7 +60,12 @@ from raftq_cluster.service.jobs import actions, listing
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace
 from raftq_cluster.service.protocol import jobs, requests, responses
-from raftq_cluster.service.protocol.long_replies import convert_rows
+from raftq_cluster.service.protocol.long_replies import (
+    QUICK_BYTES,
+    compute,
+    convert_rows,
+    convert_values,
+)
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
 from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
@@ -69,7 +74,6 @@ Result: TypeAlias = tuple[int, wire.Reply]
 
 # Decoding the records of a log blocks the event loop. So a page is short, and a longer one waits for a time slot.
 MAX_LOG_PAGE_BYTES: Final = 256 * 1024
-_QUICK_LOG_BYTES: Final = 16 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +214,7 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
     def convert_row(row: TaskRow) -> wire.Task:
         return _listed_task(events, fmt, row, now_ms, with_value=shows_value(row))
 
-    tasks = await convert_rows(rows, convert_row)
+    tasks = await convert_values(service, fmt, rows, convert_row)
     return index, wire.TasksReply(tasks=tasks, next=cursor or UNSET)
 
 
@@ -278,7 +282,8 @@ async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) ->
     answer = await _long_poll(service, query, document, watch, partial(_is_newer, document))
     row = _only_row(answer, document.id)
     now_ms = await _now_ms(service)
-    return answer.index, _listed_task(service.events(), fmt, row, now_ms, with_value=True)
+    convert = partial(_listed_task, service.events(), fmt, now_ms=now_ms, with_value=True)
+    return answer.index, (await convert_values(service, fmt, [row], convert))[0]
 
 
 def _one_task(id_: str, *, omit_values: bool) -> queries.Tasks:
@@ -343,9 +348,9 @@ async def _logs(service: ServiceApi, document: task_logs.LogsRequest, fmt: Forma
     if answer.value is None:
         raise Refusal("task_not_found", f"there is no task {document.id}", index=answer.index)
     chunks = [*answer.value.journal.chunks, *answer.value.inbox.chunks, *answer.value.stream.chunks]
-    if sum(len(chunk.value) for chunk in chunks) > _QUICK_LOG_BYTES:
+    if sum(len(chunk.value) for chunk in chunks) > QUICK_BYTES:
         await service.wait_for_slot()
-    return answer.index, await responses.logs_document(answer.value, fmt)
+    return answer.index, await responses.logs_document(service, answer.value, fmt)
 
 
 async def _job(service: ServiceApi, document: wire.JobRequest, fmt: Format) -> Result:
@@ -356,7 +361,7 @@ async def _job(service: ServiceApi, document: wire.JobRequest, fmt: Format) -> R
     while True:
         index, task = await call(service, VERBS["task"], request, "json")
         assert isinstance(task, wire.Task)
-        job = jobs.job_document(task, fmt)
+        job = await compute(service, len(task.value or b""), partial(jobs.job_document, task, fmt))
         left_ms = int((deadline - loop.time()) * 1_000)
         if job.state in jobs.ENDED_STATES or left_ms <= 0:
             return index, job
@@ -389,7 +394,9 @@ async def _docs(service: ServiceApi, document: docs.DocsRequest, fmt: Format) ->
     check_listing(answer.value, service.limits)
     with_value = not document.omit_values
     convert_row = partial(responses.doc_document, fmt=fmt, with_value=with_value)
-    return answer.index, docs.DocsReply(docs=await convert_rows(answer.value, convert_row))
+    return answer.index, docs.DocsReply(
+        docs=await convert_values(service, fmt, answer.value, convert_row)
+    )
 
 
 async def _namespaces(service: ServiceApi, document: docs.NamespacesRequest, _: Format) -> Result:

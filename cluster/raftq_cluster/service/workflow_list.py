@@ -11,15 +11,21 @@ from typing import Final, TypeAlias
 
 from msgspec import UNSET, json
 
+from raftq.wire.formats import Format
 from raftq.wire.workflow_api import ANY_SIGNAL, WorkflowReport, WorkflowsReply, WorkflowsRequest
 from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.jobs import ENDED_STATES
-from raftq_cluster.service.protocol.long_replies import convert_rows
+from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.responses import task_document
-from raftq_cluster.service.protocol.workflows import archived_document, waits_of, workflow_document
+from raftq_cluster.service.protocol.workflows import (
+    archived_document,
+    for_format,
+    waits_of,
+    workflow_document,
+)
 from raftq_cluster.service.refusals import refusal_of
 
 Position: TypeAlias = tuple[int, str]
@@ -54,7 +60,9 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
     return reply
 
 
-async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, WorkflowsReply]:
+async def page(
+    client: ServiceApi, request: WorkflowsRequest, fmt: Format
+) -> tuple[int, WorkflowsReply]:
     """Return the log index and a page of the list. Raises ``Refusal``: ``forbidden``, or what a read raises."""
     function = request.workflow
     if function and not await client.allows(permissions.READ, function):
@@ -66,7 +74,7 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
     if not function:
         names = [name for name in answer.value if await client.allows(permissions.READ, name)]
     before = _parse(request.cursor) if request.cursor else _FIRST
-    stored = await _stored(node, request, names, before)
+    stored = await _stored(node, request, names, before, fmt)
     if request.signal or request.state not in ("", *ENDED_STATES):
         return index, stored
     since = _parse(stored.next)[0] if stored.next else 0
@@ -76,13 +84,19 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
         in_store = set(map(_position_of, (await node.read(query, stale=True)).value))
         records = [record for record in records if (record.created, record.id) not in in_store]
-    archived = _reply(await convert_rows(records, archived_document), last)
+    size_bytes = sum(len(it.value or b"") + len(it.result or b"") for it in records)
+    documents = (for_format(archived_document(it), fmt) for it in records)
+    archived = _reply(await compute(client, size_bytes, lambda: list(documents)), last)
     archived.gaps = gaps
     return index, merge(request, [stored, archived])
 
 
 async def _stored(
-    node: ServiceApi, request: WorkflowsRequest, functions: Sequence[str], before: Position
+    node: ServiceApi,
+    request: WorkflowsRequest,
+    functions: Sequence[str],
+    before: Position,
+    fmt: Format,
 ) -> WorkflowsReply:
     """Return a page of the workflows in the store."""
     signal = request.signal
@@ -96,7 +110,8 @@ async def _stored(
         b"" if not signal else b"{" if signal == ANY_SIGNAL else json.encode(signal),
     )
     rows: list[tuple[TaskRow, bytes]] = (await node.read(query, stale=True)).value
-    is_cut = sum(len(row.value) + len(status) for row, status in rows) >= query.max_bytes
+    size_bytes = sum(len(row.value) + len(status) for row, status in rows)
+    is_cut = size_bytes >= query.max_bytes
     last = (
         _position_of(rows[: request.limit][-1][0]) if is_cut or len(rows) > request.limit else None
     )
@@ -104,9 +119,9 @@ async def _stored(
 
     def document_of(row: tuple[TaskRow, bytes]) -> WorkflowReport:
         task = task_document(row[0], "json", with_value=True, now_ms=now_ms)
-        return workflow_document(task, waits_of(row[1]), now_ms)
+        return for_format(workflow_document(task, waits_of(row[1]), now_ms), fmt)
 
-    found = await convert_rows(rows[: request.limit], document_of)
+    found = await compute(node, size_bytes, lambda: list(map(document_of, rows[: request.limit])))
     return _reply([it for it in found if not signal or _awaits(it, signal)], last)
 
 

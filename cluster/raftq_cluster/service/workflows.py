@@ -4,7 +4,7 @@
 the client's permission on the workflow function, and then work on its queues with the node's own. That work consists of
 other verbs, which makes it the same on each backend and through shards.
 
-Clients write journals, so every reader goes through :meth:`Store.interpret` or :meth:`Store.compute`. They bound the
+Clients write journals, so every reader goes through :meth:`Store.interpret` or ``compute``. They bound the
 input, and keep all but a little work off the event loop.
 """
 
@@ -27,6 +27,7 @@ from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Modified, Outcome
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.queries import Statuses
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.task_state import role_of, work_queue_of
@@ -34,12 +35,13 @@ from raftq_cluster.service import workflow_list
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute
 from raftq_cluster.service.protocol.task_logs import check_payload
 from raftq_cluster.service.protocol.timelines import add_timeline
 from raftq_cluster.service.protocol.workflows import (
     ForkOf,
     Logs,
-    for_msgpack,
+    for_format,
     fork_journal,
     fork_of,
     fork_parts,
@@ -62,14 +64,13 @@ _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
 MAX_READ_BYTES: Final = 3 * workflows.MAX_JOURNAL_BYTES // 2
 MAX_READ_ENTRIES: Final = 3 * workflows.MAX_ENTRIES // 2
 _MAX_READ_ITEMS: Final = 500_000  # entries, events and commands
-_QUICK_BYTES: Final = 16 * 1024
 _RECORD_BYTES: Final = 32  # counted for each record, beside its value
 
 T = TypeVar("T")
 
 
 def size_of(page: LogPage) -> int:
-    """Return the size of a page for :meth:`Store.compute`."""
+    """Return the size of a page for ``compute``."""
     return sum(_RECORD_BYTES + len(record.value or b"") for record in page.records)
 
 
@@ -139,21 +140,27 @@ class Store:
         rows = (await self._service.read(Statuses(task.queue, (task.id,)))).value
         return waits_of(rows[0].status) if rows else None
 
-    async def compute(self, size_bytes: int, function: Callable[[], T]) -> T:
-        """Call a pure function whose time is linear in ``size_bytes``; in a thread, unless that is little."""
-        if size_bytes <= _QUICK_BYTES:
-            return function()
-        return await self.client.quotas.thread_scheduler.run(self.client.tenant, function)
+    async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
+        """Modify only within a task's function. Since it was read, the task may have moved, or another have taken its id."""
+        function = work_queue_of(task.queue)
+        queues = task.queue, function, function + DEAD_LETTER_SUFFIX, function + FINISHED_SUFFIX
+        writer = self.client.with_permissions(permissions.ALL & ~permissions.ADMIN, *queues)
+        self.index, _ = await self._call(writer, "modify", document)
 
-    async def interpret(self, id_: str, function: Callable[[Logs], T]) -> T:
-        """Return what a pure function makes of a workflow's logs. A tenant has one long journal in memory at a time."""
-        texts = await self._texts(id_, _QUICK_BYTES)
-        if texts.size_bytes <= _QUICK_BYTES:
-            return function(texts.decoded())
+    async def interpret(self, id_: str, function: Callable[[Logs], T], other_bytes: int = 0) -> T:
+        """Return what a pure function makes of a workflow's logs, and of ``other_bytes`` of data.
+
+        A tenant has one long journal in memory at a time.
+        """
+        texts = await self._texts(id_, QUICK_BYTES)
+        if texts.size_bytes <= QUICK_BYTES:
+            return await compute(self.client, other_bytes, partial(function, texts.decoded()))
         del texts  # many requests may wait
         async with self.client.quotas.long_journals[self.client.tenant]:
             whole = await self._texts(id_, MAX_READ_BYTES)
-            return await self.compute(whole.size_bytes, lambda: function(whole.decoded()))
+            return await compute(
+                self.client, whole.size_bytes + other_bytes, lambda: function(whole.decoded())
+            )
 
     async def _texts(self, id_: str, max_bytes: int) -> _Texts:
         """Read pages of a journal until they exceed ``max_bytes``. The inbox comes last, so no signal is in both."""
@@ -322,7 +329,7 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
     now_ms = (await store.ask("time", wire.TimeRequest())).now
     modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits, now_ms)
     modification.dry_run = request.dry_run
-    await store.ask("modify", modification)
+    await store.write(old, modification)
     return id_
 
 
@@ -366,7 +373,7 @@ async def _complete(store: Store, id_: str) -> None:
     _, journal = await store.interpret(old.id, partial(fork_journal, old, origin.step, id_))
     copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
     for modification in fork_parts(task, journal, copied, store.client.limits):
-        await store.ask("modify", modification)
+        await store.write(task, modification)
 
 
 # --- read and list --------------------------------------------------------------------------------
@@ -382,8 +389,7 @@ async def read(
         return store.index, reply
     if document.workflow:
         _check_function(document.workflow)
-    index, reply = await workflow_list.page(client, document)
-    return index, for_msgpack(reply) if fmt == "msgpack" else reply
+    return await workflow_list.page(client, document, fmt)
 
 
 async def _one(store: Store, request: api.WorkflowsRequest, fmt: Format) -> api.WorkflowsReply:
@@ -394,14 +400,13 @@ async def _one(store: Store, request: api.WorkflowsRequest, fmt: Format) -> api.
         return api.WorkflowsReply(workflows=[])
     waits = await store.waits(task)
     now_ms = (await store.ask("time", wire.TimeRequest())).now
-    document = partial(workflow_document, task, waits, now_ms)
-    report = await store.compute(len(task.value or b""), document)
 
-    def with_timeline(logs: Logs) -> api.WorkflowReport:
+    def report_of(logs: Logs) -> api.WorkflowReport:
+        report = workflow_document(task, waits, now_ms)
         add_timeline(report, logs, now_ms)
-        return for_msgpack(report) if fmt == "msgpack" else report
+        return for_format(report, fmt)
 
-    workflow = await store.interpret(task.id, with_timeline)
+    workflow = await store.interpret(task.id, report_of, len(task.value or b""))
     await _add_open_children(store, workflow)
     return api.WorkflowsReply(workflows=[workflow])
 

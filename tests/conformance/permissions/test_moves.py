@@ -140,3 +140,34 @@ async def test_retry_token_requeues_workflow_but_cannot_rewrite_it(tokens: Token
     for fields in ({"value": {"cents": 1}}, {"status": {}}, {"cancel": "why"}):
         await assert_forbidden(retry, change("t", 1, queue=ORDER, force=True, **fields), "change")
     assert (await ask(retry, "requeue", ids=["t"])).results[0].outcome == "requeued"
+
+
+async def test_fork_writes_no_journal_for_another_function(tokens: Tokens) -> None:
+    """The node completes an interrupted fork, and that one could be a dead letter of another team."""
+    retry = tokens(*RETRY)
+    await insert(retry, ORDER, "t")
+    await ask(
+        retry, "modify", **change("t", queue=OWN, err="E", value={"#": {"fork_of": ["old", 1]}})
+    )
+    await insert(retry, OWN, "old", value={"#": {"successor": "t"}})
+    start = {"t": 1, "in": [["start", {}, "seed"]]}
+    await ask(retry, "modify", appends=[entry("old") | {"value": start}])
+    with pytest.raises(Refusal):
+        await ask(retry, "fork_workflow", id="old")
+    assert (await ask(retry, "logs", id="t")).journal.end == 0
+
+
+async def test_journal_needs_change_on_its_function_behind_any_suffixes(tokens: Tokens) -> None:
+    request = {"inserts": [{"queue": f"{ORDER}/err/err", "id": "t"}], "appends": [entry("t")]}
+    await assert_forbidden(tokens(f"all:{ORDER}/*"), request, f"change on queue {ORDER}$")
+
+
+async def test_retry_token_requeues_finished_job_with_fields_of_workers(tokens: Tokens) -> None:
+    await insert(
+        tokens(*SHOP),
+        f"{KYC}/done/gc=0",
+        "t",
+        value={"#": {"runs": [], "result": 1}},
+        delay_ms=60_000,
+    )
+    assert (await ask(tokens(RETRY[0]), "requeue", ids=["t"])).results[0].outcome == "requeued"

@@ -190,3 +190,14 @@ def test_cap_applies_to_signal_that_comes_with_a_requeue(table):
     header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
     refused = table.send(requeue, op.Post("flow", value=b"1" * 5_000), header=header)
     assert refused.code == "store_full"
+
+
+def test_cap_applies_to_logs_of_replaced_workflow_that_its_failure_ends(table):
+    row = table.started(optional=OptionalFields(key="k"))
+    table.insert(
+        QUEUE, optional=OptionalFields(key="k"), options=op.InsertOptions(key_rule=op.REPLACE)
+    )
+    failure = changing(row, queue="/other/a", arrival=op.DELAY, err="boom", reason_code="failed")
+    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
+    refused = table.send(failure, op.Append("flow", 1, 1, b"1" * 5_000), header=header)
+    assert refused.code == "store_full"

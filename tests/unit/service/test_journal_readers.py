@@ -3,8 +3,10 @@
 Work is the number of lines of Python that run, so the speed of the machine does not matter.
 """
 
+import asyncio
 import sys
 import threading
+import tracemalloc
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,8 +19,10 @@ from msgspec import Raw, json
 from tests.support.in_process.node import ManualClock, running
 from tests.support.in_process.services import ask
 
-from raftq.wire import workflows
+from raftq.wire import formats, workflows
+from raftq.wire.workflow_api import WorkflowsRequest
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 
@@ -211,6 +215,9 @@ async def test_unreadable_value_spoils_only_itself() -> None:
         {"in": [["redo", [2], ""]]},
         {"in": [["redo", [], "", [], -1]]},
         {"cancelled": [0]},
+        {
+            "out": [[*STEP, "", "", 0, 2**64]]
+        },  # numbers of any size could be chosen to collide in a dict
         {"out": [["timer", "timeout", "soon"]]},
     ],
     ids=lambda fields: str(fields)[:40],
@@ -244,3 +251,59 @@ async def test_fork_needs_a_step_after_too_many_obstacles() -> None:
         await store_dead_letter(node.service, chain_of_undos(20))
         with pytest.raises(Refusal, match="name the first step"):
             await READERS["fork"](node.service)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["value", "journal"])
+async def test_concurrent_reads_decode_one_large_value_at_a_time(place: str) -> None:
+    nested, copies = Raw(json.encode([[]] * 10_000)), 12  # decoded, it takes twenty times as much
+    journal = [START | {"out": [["step", "s", nested]]}] * (copies if place == "journal" else 1)
+    async with running(ManualClock()) as node:
+        await store_dead_letter(node.service, journal, {"a": nested, "#": {"progress": nested}})
+        requests = [WorkflowsRequest(id="u")] * (copies if place == "value" else 1)
+        tracemalloc.start()
+        try:
+            await asyncio.gather(
+                *[call(node.service, VERBS["workflows"], it, "json") for it in requests]
+            )
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 14 * copies * len(nested)
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields"),
+    [
+        ("workflows", {}),
+        ("workflows", {"id": "u"}),
+        ("job", {"id": "u"}),
+        ("task", {"id": "u"}),
+        ("tasks", {"id": ["u"]}),
+        ("logs", {"id": "u", "journal": 0}),
+        ("docs", {"namespace": "/blog/d"}),
+    ],
+)
+async def test_large_value_is_not_converted_on_the_event_loop(
+    monkeypatch: pytest.MonkeyPatch, verb: str, fields: dict[str, Any]
+) -> None:
+    large, real, threads = [[]] * 10_000, formats._msgpack_encode, set[int]()
+
+    def encode(value: Any) -> bytes:
+        if value in (large, {"a": large}):
+            threads.add(threading.get_ident())
+        return real(value)
+
+    async with running(ManualClock()) as node:
+        await store_dead_letter(
+            node.service, [START, {"a": large}][: 1 + (verb == "logs")], {"a": large}
+        )
+        await ask(
+            node.service,
+            "modify",
+            doc_inserts=[{"namespace": "/blog/d", "key": "k", "value": large}],
+        )
+        monkeypatch.setattr(formats, "_msgpack_encode", encode)
+        await ask(node.service, verb, "msgpack", **fields)
+    assert threads
+    assert threading.get_ident() not in threads

@@ -1,6 +1,7 @@
 """The stored form of workflows."""
 
 import msgspec
+from msgspec import json
 
 from raftq.wire import workflows as wire
 from raftq.wire.signals import SignalLog
@@ -21,7 +22,7 @@ def test_entry_survives_encoding():
 
 def test_timeline_has_times_attempts_and_outcomes():
     pay, _, _, pack, ship = wire.timeline(ENTRIES).steps
-    assert (pay.started, pay.ended, wire.readable(pay.result), pay.worker) == (
+    assert (pay.started, pay.ended, json.decode(pay.result), pay.worker) == (
         1,
         4,
         "receipt",
@@ -47,7 +48,7 @@ def test_timeline_ends_the_backoff_of_a_step_at_its_requeue():
 
 def test_signal_log_has_each_signal_id_once():
     signals = SignalLog(ENTRIES).signals
-    assert [(wire.readable(each.value), each.sender, each.at) for each in signals] == [
+    assert [(json.decode(each.value), each.sender, each.at) for each in signals] == [
         (True, "ada", 2),
         (1, "", 2),
     ]

@@ -366,6 +366,22 @@ def test_requeue_starts_no_child_again_that_was_deleted(app, jobs, log, nested):
     assert fork.result() == ["plan", "pack", "ship"]
 
 
+def test_requeue_takes_no_journal_from_another_task_with_the_id_of_the_child(
+    app, jobs, log, nested
+):
+    handle = nested.enqueue()
+    jobs.advance()
+    (child,) = app.client.tasks("/shop/parcel/done/gc=0")
+    records = app.client.logs(child.id, journal=0).journal.records
+    app.client.delete(child)
+    forged = [raftq.Append(child.id, 0, at, it.value) for at, it in enumerate(records)]
+    app.client.modify(inserts=[raftq.Insert("/shop/partner", {}, id=child.id)], appends=forged)
+    log.append("repaired")
+    handle.requeue()
+    jobs.advance()
+    assert calls_in(log) == ["plan", "pack", "ship"]
+
+
 def test_fork_starts_a_child_again_that_a_requeue_has_resumed(jobs, log, nested):
     handle = nested.enqueue()
     jobs.advance()

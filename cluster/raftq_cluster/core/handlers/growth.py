@@ -12,8 +12,8 @@ from itertools import starmap
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import NEED_BYTES, optional_bytes, owes_outcome
-from raftq_cluster.core.handlers import cancellation, job_links, mail, streams
+from raftq_cluster.core.field_types import NEED_BYTES, OptionalFields, optional_bytes
+from raftq_cluster.core.handlers import job_links, mail, streams
 from raftq_cluster.core.log_records import ENTRY_BYTES
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
 from raftq_cluster.core.state import State
@@ -151,11 +151,14 @@ class _Tally:
                 continue
             old, new = task.queue.name, change.queue
             # The state machine may end such a task in its own done queue instead.
-            may_stay = prefix_of(new) != prefix_of(old) and (
-                op.ChangeOptions(*change.options).cancel != ""
-                or owes_outcome(task.traits.optional)
-                or cancellation.must_end(self._state, task)
+            fields, options = (
+                OptionalFields(*task.traits.optional),
+                op.ChangeOptions(*change.options),
             )
+            may_end = bool(
+                options.cancel or fields.cancelled or fields.replaced or fields.parent_stamp
+            )
+            may_stay = may_end and prefix_of(new) != prefix_of(old)
             self._places[task.id] = [new, old] if may_stay else [new]
 
     def _places_of(self, id_: str) -> list[str]:

@@ -98,7 +98,7 @@ def recipient(state: State, post: op.Post) -> Task | None:
 
 
 def _function_of(task: Task) -> str:
-    return work_queue_of(task.queue.name, task.traits.origin)
+    return work_queue_of(task.traits.origin or task.queue.name)
 
 
 def receipt(task: Task) -> Posted:

@@ -82,7 +82,8 @@ def _of_move(
 ) -> Iterator[tuple[int, str]]:
     has_logs, is_child = gets_logs or facts.has_logs(row.id), owes_outcome(row.optional)
     is_linked = has_logs or is_child or key_of(row.optional) != "" or facts.has_dependents(row.id)
-    if _stays(row, destination):
+    stays = work_queue_of(destination) == work_queue_of(row.queue)
+    if stays or (_is_return(row, destination) and not change.err):
         # The requeue of a job that has ended removes the outcome from its value.
         may_be_rewritten = role_of(row.queue) == "done" and row.kind != WORKFLOW
         is_rewritten = is_linked and change.value is not None and not may_be_rewritten
@@ -99,15 +100,14 @@ def _of_move(
     keeps_data = (
         change.value is None or (change.err is None and row.err) or row.optional or has_logs
     )
-    if keeps_data and work_queue_of(destination) != work_queue_of(row.queue):
+    if keeps_data and not stays:
         yield READ if row.kind == WORKFLOW else READ | CLAIM, row.queue
 
 
-def _stays(row: TaskRow, destination: str) -> bool:
-    """Return whether a task stays with its function, or returns to it from a dead-letter queue of the same prefix."""
-    is_return = destination == row.origin and prefix_of(destination) == prefix_of(row.queue)
-    is_return = is_return and role_of(destination) == "work"
-    return is_return or work_queue_of(destination) == work_queue_of(row.queue)
+def _is_return(row: TaskRow, destination: str) -> bool:
+    """Return whether a task returns to its work queue from a dead-letter queue of the same prefix."""
+    is_home = destination == row.origin and role_of(destination) == "work"
+    return is_home and prefix_of(destination) == prefix_of(row.queue)
 
 
 def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
@@ -122,6 +122,7 @@ def may_set_origin(state: State, grants: Grants, row: TaskRow, destination: str)
     Otherwise it becomes an ordinary task with that error. It is not refused, because EntroQ's clients send a task's last
     error with every change.
     """
-    if _stays(row, destination) or not _enters_app(row, destination, facts_of(state)):
+    stays = work_queue_of(destination) == work_queue_of(row.queue)
+    if stays or not _enters_app(row, destination, facts_of(state)):
         return True
     return all(allows(grants, permission, destination) for permission in _TRUSTED)

@@ -32,7 +32,9 @@ def role_of(queue: str) -> Role:
 
 def work_queue_of(queue: str, origin: str = "") -> str:
     """Return the queue from which workers claim a task, given its current queue and its ``origin``."""
-    return origin or queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
+    while not origin and queue.endswith((FINISHED_SUFFIX, DEAD_LETTER_SUFFIX)):
+        queue = queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
+    return origin or queue
 
 
 def is_worker_queue(queue: str) -> bool:

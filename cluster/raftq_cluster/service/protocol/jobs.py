@@ -22,6 +22,7 @@ _OUTCOME_FIELDS: Final = (
     "result",
     "result_zones",
     "progress",
+    "runs",
     "incompatible_since",
 )
 _decode_object: Final = json.Decoder(dict[str, Raw]).decode

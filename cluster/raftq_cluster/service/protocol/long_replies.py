@@ -5,12 +5,13 @@ One iteration of the event loop handles a thousand rows, or a few hundred kiloby
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, encode
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import Reservation
 
@@ -18,6 +19,7 @@ Row = TypeVar("Row")
 Converted = TypeVar("Converted")
 
 BATCH_ROWS: Final = 1_000
+QUICK_BYTES: Final = 16 * 1024  # whatever they contain, decoding them takes milliseconds at most
 CHUNK_BYTES: Final = 256 * 1024
 # A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
@@ -34,6 +36,25 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
             await asyncio.sleep(0)  # before the first batch too, because the query was slow already
         converted += map(convert, rows[begin : begin + BATCH_ROWS])
     return converted
+
+
+async def compute(
+    client: ServiceApi, size_bytes: int, function: Callable[[], Converted]
+) -> Converted:
+    """Call a pure function that decodes ``size_bytes`` of a client's data; in a thread, unless that is little."""
+    if size_bytes <= QUICK_BYTES:
+        return function()
+    return await client.quotas.thread_scheduler.run(client.tenant, function)
+
+
+async def convert_values(
+    client: ServiceApi, fmt: Format, rows: Sequence[Any], convert: Callable[[Any], Converted]
+) -> list[Converted]:
+    """Like :func:`convert_rows`, for rows whose ``value`` is embedded. Only JSON does that without decoding it."""
+    size_bytes = 0 if fmt == "json" else sum([len(row.value) for row in rows])
+    if size_bytes <= QUICK_BYTES:
+        return await convert_rows(rows, convert)
+    return await compute(client, size_bytes, lambda: list(map(convert, rows)))
 
 
 async def encoded(reply: Reply, fmt: Format, unread: Reservation) -> list[bytes]:

@@ -37,7 +37,8 @@ from raftq_cluster.core.outcomes import (
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_state import role_of, state_of, work_queue_of
-from raftq_cluster.service.protocol.long_replies import convert_rows
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol.long_replies import convert_values
 from raftq_cluster.service.refusals import refusal_of
 
 T = TypeVar("T")
@@ -93,7 +94,7 @@ def task_document(
     return task
 
 
-async def logs_document(logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
+async def logs_document(client: ServiceApi, logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
     """Return the document for the logs of a task. Values are encoded in ``fmt``."""
 
     def embedded(value: bytes) -> Raw | UnsetType:
@@ -104,7 +105,7 @@ async def logs_document(logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
         return task_logs.LogRecord(**fields)
 
     async def page_document(page: LogPage) -> task_logs.LogPage:
-        records = await convert_rows(records_of(page), record_document)
+        records = await convert_values(client, fmt, records_of(page), record_document)
         return task_logs.LogPage(
             start=page.start, end=page.end, position=page.position, records=records
         )

@@ -4,16 +4,16 @@ Tasks must have their values in JSON. Clients can store anything, so what cannot
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
-from msgspec import UNSET, MsgspecError, Raw, Struct, convert, json
+from msgspec import UNSET, MsgspecError, Raw, Struct, field, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import forks, workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
-from raftq.wire.formats import value_from_json
+from raftq.wire.formats import Format, value_from_json
 from raftq.wire.history import Record
 from raftq.wire.task_logs import LogPage
 from raftq.wire.workflow_api import WorkflowReport
@@ -33,7 +33,8 @@ _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the
 _FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
 _FORKED_FIELDS: Final = ("zones", "jobs")  # of the header
 _decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
-_decode_object: Final = json.Decoder(dict[str, Any]).decode
+
+T = TypeVar("T")
 
 
 def has_ended(task: wire.Task) -> bool:
@@ -41,17 +42,45 @@ def has_ended(task: wire.Task) -> bool:
     return task.queue.endswith(FINISHED_SUFFIX) or bool(task.cancelled)
 
 
-def _decoded(text: bytes | Raw) -> dict[str, Any]:
-    """Return the fields of a JSON object. One that cannot be decoded does not affect the others."""
+class _Header(Struct):
+    """The fields of a header that reads need. Skipping the others takes no memory."""
+
+    successor: Raw = Raw(b'""')
+    fork_of: Raw = Raw()
+    progress: Raw = Raw()
+    result: Raw = Raw()
+
+
+class _Value(Struct):
+    header: _Header = field(name=_HEADER, default_factory=_Header)
+
+
+def _decoded(text: bytes | Raw, type_: type[T]) -> T | None:
     try:
-        return _decode_object(text)
+        return json.decode(text, type=type_)
     except (MsgspecError, RecursionError):
-        return {name: workflows.readable(it) for name, it in fields_of(text).items()}
+        return None
+
+
+def _known_header(task: wire.Task) -> _Header:
+    return (_decoded(task.value or b"", _Value) or _Value()).header
 
 
 def header_of(task: wire.Task) -> dict[str, Any]:
-    """Return the header in a task's value."""
-    return _decoded(fields_of(task.value or b"").get(_HEADER, b""))
+    """Return the fields of the header in a task's value, undecoded."""
+    return fields_of(fields_of(task.value or b"").get(_HEADER, b""))
+
+
+def _arguments_in(value: bytes | Raw) -> Any:
+    """Return the arguments in a task's value as ``Raw``. One that cannot be decoded does not affect the others."""
+    fields = fields_of(value).items()
+    return Raw(
+        json.encode({name: workflows.readable(it) for name, it in fields if name != _HEADER})
+    )
+
+
+def _shown(value: bytes | Raw) -> Raw | None:
+    return None if bytes(value) in (b"", b"null") else workflows.readable(value)
 
 
 def waits_of(status: bytes) -> workflows.Waits | None:
@@ -81,15 +110,12 @@ class ForkOf(NamedTuple):
 
 def fork_of(task: wire.Task) -> ForkOf | None:
     """Return what a fork is made from, until its journal is complete."""
-    try:
-        return convert(header_of(task).get(workflows.FORK_OF), ForkOf)
-    except MsgspecError:
-        return None
+    return _decoded(_known_header(task).fork_of, ForkOf)
 
 
 def successor_of(task: wire.Task) -> str:
     """Return the id of a workflow's fork, or ""."""
-    return str(header_of(task).get(workflows.SUCCESSOR, ""))
+    return _decoded(_known_header(task).successor, str) or ""
 
 
 def fork_refusal(task: wire.Task) -> str:
@@ -276,9 +302,7 @@ def workflow_document(
     task: wire.Task, waits: workflows.Waits | None, now_ms: int
 ) -> WorkflowReport:
     """Return the document of a workflow, without its timeline."""
-    arguments, header = _decoded(task.value or b""), header_of(task)
-    arguments.pop(_HEADER, None)
-    state = task.state
+    header, state = _known_header(task), task.state
     assert state is not UNSET  # the task was read
     # Only a worker that runs steps has reported since its claim.
     is_outdated = state == "running" and not (waits and waits.steps)
@@ -291,11 +315,11 @@ def workflow_document(
         state=state,
         created=task.created,
         modified=task.modified,
-        arguments=arguments,
+        arguments=_arguments_in(task.value or b""),
         status=status_text(task, waits, now_ms),
-        progress=header.get("progress"),
+        progress=_shown(header.progress),
         parent=task.parent or "",
-        result=header.get("result") if state == "finished" else None,
+        result=_shown(header.result) if state == "finished" else None,
         error=(task.err if state == "failed" else "") or task.cancelled or task.err,
         successor=successor_of(task),
         requeue_refusal=requeue_refusal(task),
@@ -306,14 +330,9 @@ def workflow_document(
 def archived_document(record: Record) -> WorkflowReport:
     """Return the document of a workflow that only the job history has. The record must have its values in JSON."""
 
-    def whole(field: str) -> Any:
-        try:
-            return None if field in record.truncated else json.decode(getattr(record, field) or b"")
-        except (MsgspecError, RecursionError):
-            return None
+    def whole(name: str) -> bytes:
+        return b"" if name in record.truncated else getattr(record, name) or b""
 
-    arguments = value if isinstance(value := whole("value"), dict) else {}
-    arguments.pop(_HEADER, None)
     error = record.error or record.reason
     return WorkflowReport(
         id=record.id,
@@ -326,13 +345,18 @@ def archived_document(record: Record) -> WorkflowReport:
         ended=record.ended,
         archived=True,
         status=ended_text(record.state, error),
-        arguments=arguments,
-        result=whole("result"),
+        arguments=_arguments_in(whole("value")),
+        result=_shown(whole("result")),
         error=error,
     )
 
 
-def for_msgpack(item: Any) -> Any:
+def for_format(workflow: WorkflowReport, fmt: Format) -> WorkflowReport:
+    """Return a document whose values are JSON for a response in the format ``fmt``."""
+    return _for_msgpack(workflow) if fmt == "msgpack" else workflow
+
+
+def _for_msgpack(item: Any) -> Any:
     """Return a copy of a document that MessagePack can encode, although clients have stored integers of any size.
 
     In arguments and results they become floats, as in a task's value. A time or a count becomes the nearest that fits.
@@ -342,10 +366,10 @@ def for_msgpack(item: Any) -> Any:
         converted = {
             name: value_from_json(json.encode(value), "msgpack")
             if name in _JSON_FIELDS and value
-            else for_msgpack(value)
+            else _for_msgpack(value)
             for name, value in fields.items()
         }
         return replace(item, **converted)
     if isinstance(item, list):
-        return list(map(for_msgpack, item))
+        return list(map(_for_msgpack, item))
     return max(-MAX_NUMBER, min(item, MAX_NUMBER)) if type(item) is int else item
