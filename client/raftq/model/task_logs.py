@@ -107,7 +107,7 @@ def add_log_parts(
                 claims=append.claims,
                 position=append.position,
                 value=value,
-                only_signals=append.only_signals,
+                only_signals=UNSET if append.only_signals is None else list(append.only_signals),
             )
         )
     for trim in trims:

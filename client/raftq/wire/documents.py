@@ -280,8 +280,8 @@ class Append(Document):
     position: Position
     value: Raw
     only_signals: (
-        Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=100)] | None
-    ) = None
+        Annotated[list[Annotated[str, Meta(max_length=200)]], Meta(max_length=100)] | UnsetType
+    ) = UNSET
 
 
 class Emit(Document):

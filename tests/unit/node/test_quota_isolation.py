@@ -238,6 +238,7 @@ CLIENTS: Final[dict[str, tuple[Greedy, ...]]] = {
 }
 # The limits that this node cannot reach, or that its honest client does not use.
 TESTED_IN_STORAGE_QUOTAS: Final = {"min_disk_free_bytes", "max_settings", "max_tasks"}
+NOT_SHARED: Final = {"long_journals", "max_unread_bytes"}  # each tenant or workflow has its own
 GREEDY_CLIENTS: Final = list(dict.fromkeys(take for each in CLIENTS.values() for take in each))
 
 
@@ -246,7 +247,7 @@ async def test_every_shared_limit_has_greedy_client() -> None:
     limits = {*re.findall(r'store_full\(\s*"(\w+)"', source), *vars(Quotas(LIMITS))}
     in_quotas = {getattr(quota, "name", "") for quota in vars(Quotas(LIMITS)).values()}
     limits |= set(re.findall(r'\bQuota\(\s*"(\w+)"', source)) - in_quotas
-    assert limits == {*CLIENTS, *TESTED_IN_STORAGE_QUOTAS}, (
+    assert limits == {*CLIENTS, *TESTED_IN_STORAGE_QUOTAS, *NOT_SHARED}, (
         "give the new limit a quota and a client"
     )
 

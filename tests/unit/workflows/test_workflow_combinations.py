@@ -87,6 +87,8 @@ def test_restart_carries_more_signals_than_one_entry_holds(app, jobs):
     handle = collect.enqueue(is_restarted=False)
     for letter in "abcdef":
         handle.send("part", letter * 250_000)
+        if letter == "c":
+            jobs.advance()  # an inbox holds only four of them
     jobs.advance("1h")
     assert handle.result() == list("abcdef")
 

@@ -32,9 +32,8 @@ def log_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> o
         check_id(append.id, f"{path}.id")
         value = _json_of(append.value, fmt, f"{path}.value")
         _check_size(value, "max_value_bytes", limits.max_value_bytes, f"{path}.value")
-        appends.append(
-            op.Append(append.id, append.claims, append.position, value, append.only_signals)
-        )
+        names = None if isinstance(append.only_signals, UnsetType) else tuple(append.only_signals)
+        appends.append(op.Append(append.id, append.claims, append.position, value, names))
     for position, trim in enumerate(document.trims):
         check_id(trim.id, f"trims[{position}].id")
     trims = [op.Trim(trim.id, trim.log, trim.position) for trim in document.trims]
