@@ -213,7 +213,7 @@ def test_chord_keeps_nested_results_after_result_expires(backend, cluster, clock
     one = backend(result_expires=3_600)
     a, b, c = (one.app.AsyncResult(part) for part in "abc")
     one.apply_chord(("g", [one.app.GroupResult("inner", [a, b]), c]), body=None)
-    one.set_chord_size("g", 3)
+    one.set_chord_size("g", 2)  # Celery 5.4.0 reports the inner group under the id of the outer one
     for part in "cba":
         pass_time(cluster, clock, hours=6 * 24)
         end_part(one, part)

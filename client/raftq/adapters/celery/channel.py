@@ -175,6 +175,10 @@ class Channel(virtual.Channel):
         encoded: tuple[Any, str] = super().encode_body(body, encoding or "base64")
         return encoded
 
+    def decode_body(self, body: Any, encoding: str | None = None) -> Any:
+        """Undo :meth:`encode_body`. kombu 5.3 does not know the encoding of text."""
+        return body if encoding == "utf-8" else super().decode_body(body, encoding)
+
     def _destinations(self, message: Payload, exchange: str, routing_key: str) -> set[str]:
         """Return the raftq queues to which a message is routed."""
         if not exchange:  # the default exchange

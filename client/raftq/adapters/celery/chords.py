@@ -60,14 +60,14 @@ class Chords:
         if await self._wait_for_body(client, group) is None:
             return
         namespace = self._docs.namespace
-        for key in (group, doc_id(group, "added"), doc_id(group, "body")):
+        for key in (group, *(doc_id(group, name) for name in ("size", "added", "body"))):
             while docs := await client.docs(namespace, key=key, limit=MAX_IDS, omit_values=True):
                 with contextlib.suppress(DependencyError):  # their lease has changed
                     await client.modify(doc_deletes=docs)
 
     async def set_size(self, client: AsyncClient, group: str, size: int) -> None:
-        """Store the number of parts of a chord."""
-        await self._docs.write(client, doc_id(group, "size"), lambda _old: size)
+        """Store the number of parts of a chord. It never shrinks: Celery 5.4 also reports the size of a nested group."""
+        await self._docs.write(client, doc_id(group, "size"), lambda old: max(old or 0, size))
 
     async def set_header(self, client: AsyncClient, group: str, header: str | bytes) -> None:
         """Store the encoded structure of a chord's nested groups."""

@@ -218,6 +218,7 @@ class ResultBackend(KeyValueStoreBackend):
         if any(isinstance(result, GroupResult) for result in results):
             header = self.encode({"result": self.app.GroupResult(group_id, results).as_tuple()})
             self._run(lambda client: self._chords.set_header(client, group_id, header))
+            self.set_chord_size(group_id, _count_tasks(results))  # before a nested group can
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of parts of a chord."""
@@ -316,6 +317,10 @@ def _nest(group: Any, results: dict[str, Any]) -> list[Any]:
         _nest(member, results) if isinstance(member, GroupResult) else results[member.id]
         for member in group.results
     ]
+
+
+def _count_tasks(results: Iterable[Any]) -> int:
+    return sum(_count_tasks(one.results) if isinstance(one, GroupResult) else 1 for one in results)
 
 
 def _parents(result: Any) -> Iterator[Any]:
