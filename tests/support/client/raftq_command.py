@@ -38,9 +38,9 @@ def invoke(
 ) -> Ran:
     """Run one command. Stdout is no terminal, so rows are JSON lines unless ``-o`` says otherwise."""
     clean = {"RAFTQ_URL": None, "RAFTQ_CLAIMANT": None, "USER": "ada"}
-    result = CliRunner(env=clean | (env or {})).invoke(
-        root, arguments, input=stdin, obj=Invocation(connect=client.connect)
-    )
+    runner = CliRunner(env=clean | (env or {}))
+    vars(runner)["mix_stderr"] = False  # for click 8.1
+    result = runner.invoke(root, arguments, input=stdin, obj=Invocation(connect=client.connect))
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception
     return Ran(result.exit_code, result.stdout, result.stderr)
