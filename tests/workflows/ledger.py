@@ -57,6 +57,13 @@ class Ledger(World):
         is_undone = report.state == "finished" or receipts <= self._ever_refunded
         assert is_undone, f"a step was not undone: {report}"
 
+    def check_compensated(self, repeated: Sequence[TimelineStep]) -> None:
+        """Check that each success among the steps that a default fork repeats was refunded."""
+        for step in repeated:
+            if step.state == "done" and step.kind != "timer" and not step.undoes:
+                is_refunded = step.kind == "step" and step.result in self._ever_refunded
+                assert is_refunded, f"a default fork repeats a success: {step}"
+
     def backup(self) -> Any:
         """Return a copy of the effects so far, for :meth:`restore`."""
         return deepcopy((self.keys, self.undo_keys, self.refunds, self._may_repeat))

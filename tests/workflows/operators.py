@@ -178,11 +178,20 @@ class OperatedRun(Run):
         """Each failed or cancelled workflow has a way forward: a requeue, or the fork that its refusal names."""
         if report.state not in ("failed", "cancelled") or await self._requeue(report):
             return
-        (id_,) = re.findall(r"raftq fork (\S+)$", report.requeue_refusal)
+        ((id_, step),) = re.findall(r"raftq fork (\S+)(?: --step (\d+))?$", report.requeue_refusal)
         if id_ != report.id:
             await self._follow_advice(await self._read(id_))
             return
-        self._note_fork(report, report.fork_step, await self.client.fork_workflow(id_))
+        if "raftq fork" in report.error:
+            assert report.error.endswith(report.requeue_refusal), "its worker has other advice"
+        if not step:
+            self.ledger.check_compensated(report.steps[report.fork_step - 1 :])
+            self.counts["default forks"] += 1
+        self._note_fork(
+            report,
+            report.fork_step,
+            await self.client.fork_workflow(id_, int(step) if step else None),
+        )
         await self.clock.sleep(0.2)
         fork = await self._read(self._ids[-1])
         is_working = fork.state == "finished" or len(fork.steps) >= report.fork_step

@@ -126,7 +126,7 @@ def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
     # A map's children have one name.
     runs = [list(run) for _, run in groupby(numbered, key=itemgetter(1))]
     if not runs:
-        return "no step runs again; its body runs with the current code"
+        return "no step runs again; it continues at once, with the current code"
     names = ", ".join(
         f"{run[0][0]} {run[0][1]}" + (f" ({len(run)} times)" if len(run) > 1 else "")
         for run in runs[:_MAX_NAMED]

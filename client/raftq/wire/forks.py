@@ -4,12 +4,14 @@ A fork at step N begins with a copy of the journal:
 
     head    the entries up to the one that records step N - 1. That one has ``Entry.fork``: the *fork point* is where
             the body has asked for the last of its commands
-    tail    the events from there to step N, or to a cancellation; then the late results of the steps before N
+    tail    the events from there to step N, or to a cancellation; then the late results of the steps before N,
+            and the later signals that the original has not read
     redo    the steps before N that are still open begin again, with the idempotency keys that they had
 
 The tail has only events. The code that handles them has new random values and today's patches.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -17,6 +19,7 @@ from msgspec.structs import replace
 
 from raftq.wire import workflows as wire
 from raftq.wire.command_line import command_line
+from raftq.wire.signals import SignalLog
 from raftq.wire.workflows import Entry, Event, Row
 
 MAX_PREDECESSORS: Final = 100
@@ -25,9 +28,14 @@ _MAX_SEARCHES: Final = 10
 _FAILURES: Final = (wire.Failed, wire.Stopped)
 
 
-def fork_advice(id_: str, why: str, original: str = "") -> str:
+def fork_command(id_: str, step: int = 0) -> str:
+    """Return the command that forks a workflow at a step; 0 is the default."""
+    return command_line("raftq fork", id_, options=f"--step {step}" if step else "")
+
+
+def fork_advice(id_: str, why: str, original: str = "", step: int = 0) -> str:
     """Return the line that refuses a requeue. It names the fork of the workflow ``original``, or else of ``id_``."""
-    return f"{id_} cannot be requeued: {why}. Instead, run: {command_line('raftq fork', original or id_)}"
+    return f"{id_} cannot be requeued: {why}. Instead, run: {fork_command(original or id_, step)}"
 
 
 class Obstacle(NamedTuple):
@@ -174,6 +182,45 @@ def _last_without_obstacle(entries: Sequence[Entry], step: int) -> int:
     return 0
 
 
+def repeated_success(entries: Sequence[Entry], step: int) -> int:
+    """Return the first step from ``step`` on that has succeeded and was not compensated, or 0.
+
+    A child workflow counts even if it has failed, because a fork would repeat its steps.
+    """
+    rows = dict(enumerate(rows_of(entries), 1))
+    done = {event.number for event in _events_of(entries) if isinstance(event, wire.Done)}
+    undone = {rows[number].undoes for number in done} & rows.keys()
+    # An undo names the first number of a step that has succeeded only after a requeue.
+    requeued = Counter(rows[number].name for number in undone - done if number >= step)
+    for number, row in rows.items():
+        if number < step or number in undone or row.undoes or row.kind == "timer":
+            continue
+        if number in done and requeued[row.name]:
+            requeued[row.name] -= 1
+        elif number in done or row.kind == "workflow":
+            return number
+    return 0
+
+
+def later_signals(entries: Sequence[Entry], step: int) -> tuple[list[wire.Signal], list[str]]:
+    """Of the signals after the fork point, return the unread ones, and the names of those that must be sent again.
+
+    If one was read, no other with its name is kept: the second half of a double click would approve the fork's new work.
+    Nor is any from a full journal, which they might fill again.
+    """
+    cut = _cut(entries, step) if _has_started(entries) else _Cut([], [], 0, is_early=False)
+    kept = len(SignalLog([*cut.head, *cut.tail]).signals)
+    later = SignalLog(entries).signals[kept:]
+    is_full = any(isinstance(event, wire.Full) for event in _events_of(entries))
+    lost = {it.name for it in later if is_full or it.state == "consumed"}
+    unread = [it for it in later if it.state == "unread" and it.name not in lost]
+    return [wire.Signal(it.name, it.value, it.id, it.sender, it.by) for it in unread], sorted(lost)
+
+
+def _has_started(entries: Sequence[Entry]) -> bool:
+    return any(isinstance(event, wire.Start) for event in _events_of(entries))
+
+
 def has_failed(entries: Sequence[Entry]) -> bool:
     """Return whether a journal ends with the workflow's failure. A dead letter without one was only interrupted."""
     last = _events_of(entries[-1:])
@@ -234,8 +281,9 @@ def forked_journal(
     entries: Sequence[Entry], id_: str, step: int, seed: str, fork_id: str
 ) -> list[Entry]:
     """Return the journal of ``fork_id``, a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
-    if not any(isinstance(event, wire.Start) for event in _events_of(entries)):
-        return []
+    unread, _ = later_signals(entries, step)
+    if not _has_started(entries):
+        return [Entry(entries[-1].time, [signal]) for signal in unread]
     cut = _cut(copy_of(entries, id_), step)
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
@@ -244,5 +292,6 @@ def forked_journal(
         *cut.head[:-1],
         replace(cut.head[-1], fork=seed, fork_id=fork_id),
         *cut.tail,
+        *[Entry(cut.time, [signal]) for signal in unread],
         Entry(cut.time, [redo]),
     ]

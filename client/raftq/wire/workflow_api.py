@@ -105,7 +105,8 @@ class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
     """Run a workflow that has ended or failed again: the one with ``id``, or with ``workflow`` and ``key``.
 
     The new workflow takes over the key and the pending compensations. It reuses the steps before ``step``, and runs the
-    others with new idempotency keys. The default is the workflow's ``fork_step``. A workflow can be forked only once, and
+    others with new idempotency keys. The default is the workflow's ``fork_step``, unless it has ``fork_needs_step``.
+    A workflow can be forked only once, and
     not while a newer one has its key. A child cannot be forked. A retry with the same idempotency key starts no second one.
     """
 
@@ -149,7 +150,8 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
     numbers of the steps that a requeue runs again. ``fork_step`` is the default step of a fork, if there is one, and
     ``successor`` the id of its fork. If it has ended or failed and cannot be requeued, ``requeue_refusal`` says why, and
-    what to run instead.
+    what to run instead. ``fork_needs_step`` says that a fork must name its step, because it may repeat one that has
+    succeeded and was not compensated.
 
     ``truncated`` says that the timeline is incomplete. It has at most 20,000 rows of each kind and 4 MiB of values;
     further values are ``"<omitted>"``. A value that cannot be decoded is ``"<unreadable>"``.
@@ -180,6 +182,7 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     signal_waits: list[SignalWait] = field(default_factory=list)
     repeats: list[int] = field(default_factory=list)
     fork_step: int = 0
+    fork_needs_step: bool = False
     successor: str = ""
     requeue_refusal: str = ""
     truncated: bool = False

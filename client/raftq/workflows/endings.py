@@ -15,7 +15,7 @@ from raftq.wire import workflows as wire
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import DAY_MS
-from raftq.wire.forks import fork_advice
+from raftq.wire.forks import default_step, fork_advice, repeated_success
 from raftq.wire.jobs import ON_REQUEST
 from raftq.worker.completions import Completion, Kind
 from raftq.worker.error_text import format_error, truncate
@@ -151,11 +151,14 @@ class Endings:
         step = wire.short_name(failure.source)
         err = f"{step}: {format_error(error)}" if step else format_error(error)
         code: ReasonCode = "failed"
+        last = wire.Entry(now_ms, [failure.redo])
         if failure.has_undo_failed:
             code = "undo_failed"
         elif failure.needs_fork and not task.parent:
             code = "needs_fork"
-            err += f"\n{fork_advice(task.id, 'no step would run again')}"
+            default = default_step([*machine.entries, last])
+            named = default if repeated_success(machine.entries, default) else 0
+            err += f"\n{fork_advice(task.id, 'no step would run again', step=named)}"
         journal = self._journal
         is_short = journal.length < MAX_RESUMED_ENTRIES and journal.size_bytes < MAX_RESUMED_BYTES
         change = task.change(
@@ -169,7 +172,6 @@ class Endings:
                 task, error, machine.started_ms, can_resume=is_short and not failure.needs_fork
             ),
         )
-        last = wire.Entry(now_ms, [failure.redo])
         return self._journal.completion(self._ending("moved", change, error=error), [last])
 
     def _restart(self, machine: Machine, value: dict[str, Any], now_ms: int) -> Completion:

@@ -140,13 +140,15 @@ class WorkflowHandle(Job[R_co]):
 
         ``read().steps`` has the numbers. By default, it continues where this workflow has failed or was cancelled, or
         at the first step that was undone. It takes over the key and the undos of the steps that it reuses. From there
-        on, it has new idempotency keys, new random values and today's patches, and needs its signals again. Today's
-        timeout begins, and other timers keep the time that they had left. A dead-lettered original becomes cancelled.
+        on, it has new idempotency keys, new random values and today's patches, and needs the signals again that this
+        workflow has read. It starts at once, even if this workflow was delayed. Today's timeout begins, and other timers
+        keep the time that they had left. A dead-lettered original becomes cancelled.
 
         Raises:
             ValueError: the workflow is running, was already forked, or has lost its key to a newer one; a requeue must
-                first retry an undo; it is the child of a workflow that has failed, or was cancelled or forked; it only
-                lacks compatible code, and ``step`` is not given; or there is no such step, or an earlier one cannot be reused.
+                first retry an undo; it is the child of a workflow that has failed, or was cancelled or forked; ``step`` is
+                not given, and it only lacks compatible code, or the fork could repeat a step that has succeeded and was not
+                compensated; or there is no such step, or an earlier one cannot be reused.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

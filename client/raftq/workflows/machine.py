@@ -156,6 +156,7 @@ class Machine:
         self.fork_point = ForkPoint[Command](self._become_fork, lambda: self.pending)
         self.predecessors: list[str] = []  # if it is a fork
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
+        self.entries: list[Entry] = []  # the journal; a replay has reached ``entry_count``
         self.entry_count = self.event_count = self.command_count = 0
         self.payload_bytes = 0  # of the results and signals so far
         self._body = body
@@ -202,6 +203,7 @@ class Machine:
 
     def replay(self, entries: Sequence[Entry]) -> None:
         """Rebuild the state from a journal, or from the rest after this machine's own last entry. Raises CodeChanged."""
+        self.entries += entries
         entries, superseded, undecided = for_replay(entries)
         self.is_replaying = True
         for entry in entries:
@@ -325,9 +327,10 @@ class Machine:
         )
         return [list(names[: wire.MAX_NOTED_NAMES]) for names in distinct]
 
-    def record(self, commands: Sequence[Command], rows: Sequence[Row]) -> None:
-        """Open the commands of an entry that has just been stored with these rows."""
-        for command, row in zip(commands, rows, strict=True):
+    def record(self, commands: Sequence[Command], entry: Entry) -> None:
+        """Open the commands of an entry that has just been stored."""
+        self.entries.append(entry)
+        for command, row in zip(commands, entry.commands, strict=True):
             self._open(command, row)
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         self._noted_waiting = self._receiving()

@@ -534,7 +534,7 @@ class Runner:
             " call flow.restart(…) when flow.is_long()"
         )
         if max(length / MAX_ENTRIES, size_bytes / MAX_JOURNAL_BYTES) >= RESERVE_FACTOR:
-            full = Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full')}")
+            full = Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full', step=1)}")
             full.reason_code = "undo_failed" if undos else "needs_fork"
             raise full
         kept = [
@@ -579,7 +579,7 @@ class Runner:
                 text, name = "task %s of %s has dropped the signal %s: %s", number.partition(" ")[2]
                 _log.warning(text, self._task.id, self._task.queue, name, reason)
         self._worker_name = ""
-        self._machine.record(commands, entry.commands)
+        self._machine.record(commands, entry)
 
     # --- work -----------------------------------------------------------------------------------
 

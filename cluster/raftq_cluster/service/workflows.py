@@ -321,12 +321,14 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
         return await _interrupted_fork(store, old, request.step)
     if refusal := fork_refusal(old):
         raise Refusal("invalid", refusal)
-    step, journal = await store.interpret(old.id, partial(fork_journal, old, request.step, id_))
+    now_ms = (await store.ask("time", wire.TimeRequest())).now
+    step, journal = await store.interpret(
+        old.id, partial(fork_journal, old, request.step, id_, now_ms)
+    )
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
-    now_ms = (await store.ask("time", wire.TimeRequest())).now
     modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits, now_ms)
     modification.dry_run = request.dry_run
     await store.write(old, modification)
@@ -370,7 +372,9 @@ async def _complete(store: Store, id_: str) -> None:
         or successor_of(old) != id_
     ):
         raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
-    _, journal = await store.interpret(old.id, partial(fork_journal, old, origin.step, id_))
+    _, journal = await store.interpret(
+        old.id, partial(fork_journal, old, origin.step, id_, task.created)
+    )
     copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
     for modification in fork_parts(task, journal, copied, store.client.limits):
         await store.write(task, modification)

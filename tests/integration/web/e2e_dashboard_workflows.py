@@ -124,3 +124,19 @@ def test_dashboard_lists_failed_child_as_failed(shop: Shop) -> None:
     page.locator("a.row-link").click()
     expect(page.locator(".summary .state")).to_have_text("failed: ship: LookupError: no address")
     page.context.close()
+
+
+@pytest.mark.usefixtures("worker")
+def test_dashboard_asks_for_the_step_of_a_fork_that_may_repeat_a_success(shop: Shop) -> None:
+    page, failed = shop.page, campaign.enqueue()
+    with pytest.raises(raftq.JobFailed):
+        failed.result()
+    page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
+    page.get_by_role("button", name="Fork").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog.locator("select")).to_have_value("")
+    dialog.locator("select").select_option("1")
+    expect(dialog).to_contain_text("These steps run again")
+    dialog.get_by_role("button", name="Fork workflow").click()
+    page.wait_for_url(lambda url: failed.id not in url)
+    assert failed.read().successor in page.url

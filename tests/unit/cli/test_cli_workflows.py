@@ -227,3 +227,25 @@ def test_requeue_names_step_that_runs_again():
         assert invoke(Opened(jobs.queue), "requeue", handle.id, "--to", "other").code == 2
         said = invoke(Opened(jobs.queue), "requeue", handle.id, "--dry-run").err
         assert re.match(rf"{handle.id}: these steps run again: 2 \S*int\n", said)
+
+
+def test_fork_names_the_signals_that_it_needs_again(shop):
+    jobs, handle, _ = shop
+    for _ in range(3):  # the unread one must not take the place of the first
+        handle.send("approved")
+    jobs.advance()
+    ran = invoke(Opened(jobs.queue), "fork", handle.id, "--step", "1", "--yes")
+    assert "send these signals again: approved" in ran.err
+    assert handle.function.job(id=ran.out.strip()).read().signals == []
+
+
+def test_fork_says_that_a_workflow_which_has_not_started_runs_at_once(shop):
+    jobs, handle, _ = shop
+    delayed = handle.function.options(delay="30d").enqueue()
+    delayed.send("approved", 1)
+    delayed.send("approved", 2)
+    delayed.cancel()
+    ran = invoke(Opened(jobs.queue), "fork", delayed.id, "--yes")
+    assert "starts at once, without any delay, and runs all its steps" in ran.err
+    jobs.advance()
+    assert handle.function.job(id=ran.out.strip()).result(0) == [1, 2]

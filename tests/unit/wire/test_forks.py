@@ -127,8 +127,27 @@ def test_forked_journal_keeps_only_events_after_the_fork_point():
         Entry(0, [replace(START, id="a")], [STEP], fork="new", fork_id="b"),
         Entry(1, [Done(1)]),
         Entry(2, [SIGNAL]),
+        Entry(2, [SIGNAL]),  # the unread one
         Entry(2, [Redo([], "forked at step 2", ["a"])]),
     ]
+
+
+@pytest.mark.parametrize(
+    ("entries", "number"),
+    [
+        (COMPENSATED, 0),
+        (COMPENSATED[:3], 1),
+        (journal([START, TIMER, STEP, JOB], [Done(1), failed(2), Done(3)]), 3),
+        (journal([START, CHILD], [failed(1)]), 1),
+        (journal([START, STEP], [failed(1), REDO_1, STEP], [Done(2), UNDO_1], [Done(3)]), 0),
+    ],
+)
+def test_repeated_success_is_the_first_that_was_not_compensated(entries, number):
+    assert forks.repeated_success(entries, 1) == number
+
+
+def test_later_signals_keeps_none_of_a_full_journal():
+    assert forks.later_signals(journal([START, STEP], [SIGNAL, Full("")]), 1) == ([], ["go"])
 
 
 def test_forked_journal_has_late_results_and_the_timers_before_them():

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 import raftq
+from raftq.wire.forks import fork_command
 from raftq.wire.workflow_api import ForkWorkflowRequest
 from raftq.workflows import runner
 from raftq_cluster.service import workflows as verbs
@@ -362,9 +363,10 @@ def test_fork_continues_where_the_workflow_was_cancelled(app, jobs, shop, cause,
     handle = run(jobs, order.enqueue())
     assert cause == "timeout" or handle.cancel()
     jobs.advance("2h")
-    with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}$"):
+    step = 3 if cleans_up else 0  # a ``finally`` block would run again
+    with pytest.raises(raftq.InvalidRequest, match=f"{fork_command(handle.id, step)}$"):
         handle.requeue()
-    fork = run(jobs, handle.fork())
+    fork = run(jobs, handle.fork(step or None))
     fork.send("go", 5)
     assert (run(jobs, fork).result(), shop.names) == (5, ["charge"])
 
@@ -422,11 +424,12 @@ def test_requeue_that_would_run_nothing_names_a_fork_that_works(app, jobs, shop,
     ):
         with pytest.raises(raftq.InvalidRequest, match="raftq fork "):
             requeue()
-    assert client.reason(handle.id).do == f"fix the cause; then: raftq fork {handle.id}"
+    step = {"cleaned up": 3, "child": 2}.get(failure, 0)
+    assert client.reason(handle.id).do == f"fix the cause; then: {fork_command(handle.id, step)}"
     (problem,) = [it for it in client.problems() if it.kind == "tasks_failed"]
     assert "then: raftq fork /shop/parent/err --error" in problem.do
     shop.broken = set()
-    fork = run(jobs, handle.fork())
+    fork = run(jobs, handle.fork(step or None))
     assert (fork.send("go") and fork.send("ok", True)) or failure not in ("timeout", "declined")
     assert (run(jobs, fork).status().state, shop.names.count("first")) == ("finished", 1)
 
@@ -621,3 +624,69 @@ def test_map_fails_early_if_its_results_cannot_fit(app, jobs, shop, log):
     assert handle.read().fork_step == 2
     with pytest.raises(raftq.InvalidRequest, match="raftq fork"):
         handle.requeue()
+
+
+# --- the effect that the reply states -----------------------------------------------------------
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+def test_default_fork_is_refused_if_it_would_repeat_a_success(app, jobs, shop, in_child):
+    @app.workflow(attempts=1)
+    async def order(flow, is_parent: bool) -> None:
+        if is_parent:
+            await flow.child(order, False)
+        else:
+            reserve = flow.step(shop.call, "reserve")
+            await flow.step(shop.call, "charge")
+            await reserve
+
+    shop.broken = {"reserve"}
+    handle = run(jobs, order.enqueue(in_child))
+    shop.broken = set()
+    with pytest.raises(ValueError, match=f"requeue {handle.id}.* fork {handle.id} --step 1$"):
+        handle.fork()
+    handle.requeue()
+    assert (run(jobs, handle).status().state, shop.names.count("charge")) == ("finished", 1)
+
+
+def test_fork_advice_names_the_step_if_a_default_fork_is_refused(app, jobs, shop):
+    @app.workflow(attempts=1)
+    def order(flow) -> None:
+        flow.options(undo=shop.undo).step(shop.call, "charge")
+        flow.step(shop.call, "mail")
+        flow.step(shop.call, "ship")
+
+    shop.broken = {"ship"}
+    handle = run(jobs, order.enqueue())
+    with pytest.raises(ValueError, match="repeat step 2") as refused:
+        handle.fork()
+    assert "requeue" not in str(refused.value)
+    report, reason = handle.read(), app.client.reason(handle.id)
+    for advice in (str(refused.value), report.requeue_refusal, report.error, reason.do):
+        assert f"raftq fork {handle.id} --step 1" in advice
+    handle.fork(1)
+
+
+def test_default_fork_repeats_a_step_that_was_requeued_and_then_compensated(jobs, shop, order):
+    shop.broken = {"charge"}
+    handle = run(jobs, order.enqueue())
+    shop.broken = {"ship"}
+    handle.requeue()
+    run(jobs, handle).fork()
+
+
+def test_fork_keeps_a_signal_that_arrived_during_the_failing_step(app, jobs, shop):
+    def ship() -> None:
+        if shop.broken:
+            handle.send("paid", 5)
+            raise raftq.Reject("no address")
+
+    @app.workflow
+    def order(flow) -> int:
+        flow.step(ship)
+        return flow.receive("paid")
+
+    shop.broken, handle = {"ship"}, order.enqueue()
+    jobs.advance()
+    shop.broken = set()
+    assert run(jobs, handle.fork()).result(0) == 5

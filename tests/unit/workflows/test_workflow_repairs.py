@@ -76,7 +76,7 @@ def test_compensation_is_retried_if_cleanup_has_followed_its_failure(app, jobs, 
     run(jobs, handle)
     assert shop.names == ["a", "b", "undo b", "notify", "undo b", "undo b", "undo a"]
     assert len({key for name, key in shop.calls if name == "undo b"}) == 1
-    assert run(jobs, handle.fork()).status().state == "finished"
+    assert run(jobs, handle.fork(1)).status().state == "finished"
 
 
 @pytest.mark.parametrize("step", [None, 1])
@@ -361,7 +361,7 @@ def test_requeue_starts_no_child_again_that_was_deleted(app, jobs, log, nested):
     assert calls_in(log) == ["plan", "pack", "ship"]
     with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
         handle.requeue()
-    fork = handle.fork()
+    fork = handle.fork(2)
     jobs.advance()
     assert fork.result() == ["plan", "pack", "ship"]
 
@@ -388,7 +388,7 @@ def test_fork_starts_a_child_again_that_a_requeue_has_resumed(jobs, log, nested)
     handle.requeue()
     jobs.advance()
     log[:] = ["repaired"]
-    handle.fork()
+    handle.fork(2)
     jobs.advance()
     assert calls_in(log) == ["plan", "pack", "ship"]
 

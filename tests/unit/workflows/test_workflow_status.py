@@ -228,7 +228,7 @@ def test_cli_summarizes_a_failed_saga(app, jobs):
     text = cli(jobs, "get", handle.id)
     assert ("state     failed\n" in text, "compensates 1" in text) == (True, True)
     assert "claimed" not in text
-    assert "2 /shop/ocr (20 times)" in cli(jobs, "fork", handle.id, "--dry-run")
+    assert "2 /shop/ocr (20 times)" in cli(jobs, "fork", handle.id, "--step", "1", "--dry-run")
 
 
 def test_signal_does_not_retry_failing_step_early(jobs, charging):

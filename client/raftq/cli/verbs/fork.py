@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     "--step",
     type=click.IntRange(min=1),
     help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
-    " cancelled, or the first step that was compensated]",
+    " cancelled, or the first step that was compensated; required if that would repeat a step that has succeeded]",
 )
 @click.option("--all", "everything", is_flag=True, help="All workflows that have failed in QUEUE.")
 @error_filter_options
@@ -69,14 +69,24 @@ def command(
 
 def _repeated(client: "Client", id_: str, step: int | None) -> str:
     from raftq.cli.workflow_details import repeated_steps
+    from raftq.client.sync_client import run_on
+    from raftq.wire.forks import later_signals, rows_of
+    from raftq.wire.printable import printable
+    from raftq.workflows.journal import read_journal
 
     workflow = next(iter(client.workflows(id=id_)), None)
     if workflow is None:
         return "the steps that run again cannot be shown without the permission read"
     if workflow.successor:
         return f"its interrupted fork {workflow.successor} is completed"
-    steps = workflow.steps[(step or workflow.fork_step) - 1 :]
-    return repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
+    if not workflow.steps:
+        return "the fork starts at once, without any delay, and runs all its steps"
+    step = step or workflow.fork_step
+    steps = workflow.steps[step - 1 :]
+    text = repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
+    entries = run_on(client, lambda it: read_journal(it, id_)) if workflow.signals else []
+    _, lost = later_signals(entries, min(step, len(rows_of(entries)) + 1))
+    return printable(f"{text}; send these signals again: {', '.join(lost)}") if lost else text
 
 
 def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:

@@ -126,11 +126,12 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
 def _timeline(client: "Client", task: "Task") -> str:
     """Return the lines with a workflow's successor, steps and signals; "" for any other task."""
     from raftq.cli.workflow_details import timeline_lines
-    from raftq.wire.command_line import command_line
+    from raftq.wire.forks import fork_command
     from raftq.wire.printable import printable
 
     found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
-    fork = printable(command_line("raftq fork", task.id))
+    step = next((it.fork_step for it in found if it.fork_needs_step), 0)
+    fork = printable(fork_command(task.id, step))
     return "".join(
         _labelled("successor", [printable(workflow.successor)] if workflow.successor else [])
         + _labelled("timeline", list(timeline_lines(workflow)))

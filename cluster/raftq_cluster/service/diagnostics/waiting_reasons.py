@@ -12,6 +12,7 @@ A queue is *unserved* if all of this is true:
 4. None of its workers is busy with a task of another queue.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
@@ -19,6 +20,7 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
+from raftq.wire.forks import fork_command
 from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.field_types import WORKFLOW, is_admitted, is_suspended, reason_code_of
@@ -111,8 +113,10 @@ async def _workflow_reason(
 
 def _retry_command(task: TaskRow) -> str:
     """Return the command that runs a dead-lettered task again."""
-    needs_fork = reason_code_of(task.optional) == "needs_fork"
-    return command_line("raftq fork" if needs_fork else "raftq requeue", task.id)
+    if reason_code_of(task.optional) != "needs_fork":
+        return command_line("raftq requeue", task.id)
+    step = re.search(r" --step ([0-9]{1,9})$", task.err)  # its worker has read the journal
+    return fork_command(task.id, int(step[1]) if step else 0)
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:

@@ -7,7 +7,7 @@ from msgspec import Raw, json
 
 from raftq.wire import forks, signals, workflows
 from raftq.wire.workflow_api import WorkflowReport
-from raftq_cluster.service.protocol.workflows import Logs, is_interrupted
+from raftq_cluster.service.protocol.workflows import Logs, is_interrupted, would_time_out
 
 MAX_ROWS: Final = 20_000  # of each kind: steps, retries, signals, maps and waits
 MAX_VALUE_BYTES: Final = 4 * 2**20  # of all arguments, results and signals, as JSON
@@ -70,17 +70,16 @@ def _add_repairs(
     now_ms: int,
 ) -> None:
     if workflow.state in ("failed", "cancelled") and not workflow.successor:
-        if not workflow.requeue_refusal and _would_time_out(entries, now_ms):
+        if not workflow.requeue_refusal and would_time_out(entries, now_ms):
             workflow.requeue_refusal = forks.fork_advice(workflow.id, "its timeout has passed")
         if workflow.requeue_refusal or not is_interrupted(entries):
             workflow.fork_step = forks.default_step(entries)
+        if workflow.fork_step and forks.repeated_success(entries, workflow.fork_step):
+            workflow.fork_needs_step = True
+            workflow.requeue_refusal = workflow.requeue_refusal.replace(
+                forks.fork_command(workflow.id), forks.fork_command(workflow.id, workflow.fork_step)
+            )
     if workflow.state == "failed" and entries:
         redone = [it for it in entries[-1].events if isinstance(it, workflows.Redo)]
         unfinished = [it.number for it in steps if it.state == "open" and it.kind == "step"]
         workflow.repeats = sorted({*unfinished, *(n for it in redone for n in it.numbers)})
-
-
-def _would_time_out(entries: Sequence[workflows.Entry], now_ms: int) -> bool:
-    """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
-    is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
-    return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)

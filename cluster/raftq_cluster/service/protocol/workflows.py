@@ -10,7 +10,7 @@ from msgspec import UNSET, MsgspecError, Raw, Struct, field, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
-from raftq.wire import forks, workflows
+from raftq.wire import forks, signals, workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import Format, value_from_json
@@ -137,12 +137,13 @@ def fork_refusal(task: wire.Task) -> str:
     return ""
 
 
-def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> int:
+def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int, now_ms: int) -> int:
     """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
     is_finished = has_ended(old) and not old.cancelled
     if not requeue_refusal(old):
         _refuse_to_bypass_requeue(old, entries, step)
     if not (step or is_finished) and (default := forks.default_step(entries)):
+        _refuse_repetition(old, entries, default, now_ms)
         return default
     count = len(forks.rows_of(entries))
     if not 0 < step <= max(1, count + (not is_finished)):
@@ -166,22 +167,44 @@ def _refuse_to_bypass_requeue(
         raise Refusal("invalid", detail, field="step")
 
 
+def _refuse_repetition(
+    old: wire.Task, entries: Sequence[workflows.Entry], step: int, now_ms: int
+) -> None:
+    if number := forks.repeated_success(entries, step):
+        detail = f"a fork may repeat step {number} under a new idempotency key, and its work was not compensated."
+        if not (requeue_refusal(old) or would_time_out(entries, now_ms)):
+            detail += f" To retry only what has failed: {command_line('raftq requeue', old.id)}."
+        detail += f" To fork anyway: {forks.fork_command(old.id, step)}"
+        raise Refusal("invalid", detail)
+
+
+def would_time_out(entries: Sequence[workflows.Entry], now_ms: int) -> bool:
+    """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
+    is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
+    return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
+
+
 def is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
     """Return whether a dead letter has no default step, because it has not failed.
 
-    A fork would lose its unread signals, results of children and cancellation. Broken code would compensate it.
+    A fork would lose its unread results of children and cancellation. Broken code would compensate it.
     """
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
 
-def fork_journal(old: wire.Task, step: int, id_: str, logs: Logs) -> tuple[int, list[bytes]]:
+def fork_journal(
+    old: wire.Task, step: int, id_: str, now_ms: int, logs: Logs
+) -> tuple[int, list[bytes]]:
     """Return the :func:`fork_step` and the encoded journal of the fork ``id_``. Raises ``invalid``."""
     if logs.inbox is None:  # its end may have compensations
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
-    step = fork_step(old, logs.entries, step)
+    step = fork_step(old, logs.entries, step, now_ms)
+    mail = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
+    time = logs.entries[-1].time if logs.entries else old.created
+    entries = [*logs.entries, *[workflows.Entry(time, [signal]) for signal in mail]]
     # The seed comes from the fork's only original, because its own id can recur.
     seed = workflows.run_of(old.id, old.created, 0) + "f"
-    return step, list(map(json.encode, forks.forked_journal(logs.entries, old.id, step, seed, id_)))
+    return step, list(map(json.encode, forks.forked_journal(entries, old.id, step, seed, id_)))
 
 
 def succession(

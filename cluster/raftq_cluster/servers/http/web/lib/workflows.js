@@ -81,9 +81,9 @@ export const confirmRetry = ({ id, steps, repeats = [] }) => openDialog({
 })
 
 // Without a default step, the user must choose one: the node trusts a step that a request names.
-export async function fork({ id, key, steps = [], fork_step: suggested = 0 }) {
+export async function fork({ id, key, steps = [], fork_step: suggested = 0, fork_needs_step: needsStep }) {
   const stepOf = (values) => Number(values.get('step'))
-  const namedStep = (values) => (stepOf(values) === suggested ? 0 : stepOf(values))
+  const namedStep = (values) => (stepOf(values) === suggested && !needsStep ? 0 : stepOf(values))
   const command = (values) => line('raftq fork', [id], namedStep(values) ? `--step ${namedStep(values)}` : '')
   const name = (number) => (number > steps.length ? 'After the last step' : namedSteps(steps, [number]))
   const compensated = steps.reduce((first, { undoes }) => Math.min(first, undoes || Infinity), Infinity)
@@ -91,11 +91,11 @@ export async function fork({ id, key, steps = [], fork_step: suggested = 0 }) {
     .filter((number) => number === suggested || (!steps[number - 1].undoes && number <= compensated))
   const form = await openDialog({
     title: `Fork ${key || id}?`,
-    message: (values) => `A new workflow takes over its key and its pending compensations. ${
-      stepOf(values) ? runAgainMessage(steps, stepOf(values)) : 'Unread signals are lost.'}`,
+    message: (values) => `A new workflow takes over its key and its pending compensations, and starts at once. ${
+      stepOf(values) && steps.length ? `${runAgainMessage(steps, stepOf(values))} Signals that it has read since must be sent again.` : ''}`,
     fields: html`<label class="field">From step<select name="step" required>
-      ${!suggested && html`<option value="">Choose a step</option>`}${numbers.map((number) => html`
-      <option value="${number}" ${number === suggested && html`selected`}>${name(number)}</option>`)}
+      ${(!suggested || needsStep) && html`<option value="">Choose a step</option>`}${numbers.map((number) => html`
+      <option value="${number}" ${number === suggested && !needsStep && html`selected`}>${name(number)}</option>`)}
       </select></label>${compensated < Infinity && html`
       <p class="note">Step ${compensated} was compensated, so the fork cannot begin later.</p>`}`,
     commands: (values) => [command(values)],
