@@ -2,6 +2,8 @@
 
 Connections go through a proxy, which plays the virtual address that a failover tool moves to the new primary. The last
 node and one of the SQL clients connect through PgBouncer. The first node lists both servers instead, each behind a proxy.
+
+Nodes move each large value into the database at once, and write a snapshot after each MiB of log.
 """
 
 import asyncio
@@ -30,6 +32,7 @@ from tests.clients.text import V1Text
 from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import FAST, PostgresServer
+from tests.support.processes.hasty_raftqd import PROGRAM
 from tests.support.processes.node import NodeProcess
 
 RECOVERY_S: Final = 90.0  # from the end of a fault until the standby streams and every node writes
@@ -84,7 +87,7 @@ class Deployment:
                 "--postgres-dsn",
                 *route,
             )
-            self.nodes[f"n{number}"] = NodeProcess(folder / f"n{number}", *flags)
+            self.nodes[f"n{number}"] = NodeProcess(folder / f"n{number}", *flags, program=PROGRAM)
 
     def address(self, node: str, door: str) -> tuple[str, int]:
         return self.nodes[node].http if door == HTTP else self.nodes[node].text

@@ -7,36 +7,39 @@ creates them itself, and ``PostgresBackend`` gets them from the database.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import aclosing, closing
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from raftq_cluster.backends.api import (
-    SAME,
     UNAVAILABLE,
     BackendError,
     EventListener,
     HandoffListener,
     ImportSource,
     Load,
-    MemberDigest,
     ReadRequest,
     ReadResult,
     Ready,
     Sink,
-    Verification,
 )
 from raftq_cluster.backends.claimable import Claimable
 from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.backends.state_export import export_records
-from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
+from raftq_cluster.backends.state_import import (
+    LoadRecords,
+    abandon,
+    import_state,
+    in_memory,
+    refuse_while_importing,
+)
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.backends.waiting_claims import WaitingClaims
 from raftq_cluster.core.handlers.growth import Growth
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Claim, Operation, Tick
-from raftq_cluster.core.outcomes import NotDone, Outcome, ValueRow
+from raftq_cluster.core.outcomes import NotDone, Outcome
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
@@ -61,6 +64,7 @@ class LogBackend(ABC):
         self._node_id = node_id
         self._random = Random(seed)  # noqa: S311 - used to pick tasks, not for security
         self._machine = Machine()
+        self._load_records: LoadRecords = in_memory
         self._pages = TaskPages()
         self._ready_listener: Callable[[Ready], None] | None = None
         self._event_listener: EventListener | None = None
@@ -132,8 +136,11 @@ class LogBackend(ABC):
         self._machine = machine
         if self._event_listener is not None:
             self._event_listener.restart(machine.index, machine.now_ms)
+        self._announce_claimable()
+
+    def _announce_claimable(self) -> None:
         if self._ready_listener is not None:
-            self._ready_listener(Claimable(machine))
+            self._ready_listener(Claimable(self._machine))
 
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         """Run a query. Unless ``stale`` is set, first log a tick if tasks are due, so that they become ready."""
@@ -142,15 +149,15 @@ class LogBackend(ABC):
         if not isinstance(query, Time):
             refuse_while_importing(self._machine)
         index = self._machine.index
-        return ReadResult(index, await self._pages.answer(self._machine, query, self.now_ms()))
+        return ReadResult(index, await self._answer(query))
+
+    async def _answer(self, query: ReadRequest) -> Any:
+        return await self._pages.answer(self._machine, query, self.now_ms())
 
     async def _tick(self) -> None:
         _, (outcome,) = await submitted(self.submit, [Tick()])
         if isinstance(outcome, NotDone):
             raise BackendError(UNAVAILABLE, outcome.detail)
-
-    async def load_values(self, rows: Sequence[ValueRow]) -> list[ValueRow | None]:
-        return list(rows)  # all values are in memory
 
     def prefixes(self) -> tuple[PrefixRow, ...]:
         return self._machine.prefixes.rows
@@ -194,24 +201,17 @@ class LogBackend(ABC):
             overhead_bytes=machine.overhead_bytes(),
         )
 
-    async def verify(self, entry: int) -> Verification:
-        """Compute the digest of the current state. No other node takes part, so the result is always ``SAME``."""
-        del entry
-        index, digest = self._machine.index, self._machine.start_digest()
-        for _ in digest:
-            await asyncio.sleep(0)
-        return Verification(index, (MemberDigest(self._node_id, SAME, digest.result),))
-
     async def export(
         self, *, stale: bool = False, prefix: str = ""
     ) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # makes the tasks that are due ready
         with closing(export_records(self._machine, prefix)) as batches:
-            for records in batches:
-                yield records
+            async with aclosing(self._load_records(batches)) as loaded:
+                async for records in loaded:
+                    yield records
 
     async def import_state(self, incoming: ImportSource) -> None:
-        await import_state(self.submit, lambda: self._machine, incoming)
+        await import_state(self.submit, lambda: self._machine, incoming, self._load_records)
 
     async def abandon_import(self) -> None:
         await abandon(self.submit)

@@ -3,22 +3,27 @@
 Operations are applied immediately. Everything is lost when the process ends, and ``status`` says so.
 """
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 
 from raftq_cluster.backends.api import (
+    SAME,
     BackendError,
     MemberChange,
+    MemberDigest,
     MemberStatus,
     RaiseFormat,
     Sink,
     Status,
+    Verification,
     WarningsOf,
     WorkersOf,
 )
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
 from raftq_cluster.core.operations import Operation
+from raftq_cluster.core.outcomes import ValueRow
 from raftq_cluster.version import VERSION
 
 
@@ -72,6 +77,17 @@ class MemoryBackend(LogBackend):
 
     async def purge(self) -> None:
         """Do nothing, because there are no files."""
+
+    async def load_values(self, rows: Sequence[ValueRow]) -> list[ValueRow | None]:
+        return list(rows)
+
+    async def verify(self, entry: int) -> Verification:
+        """Compute the digest of the current state. No other node takes part, so the result is always ``SAME``."""
+        del entry
+        index, digest = self._machine.index, self._machine.start_digest()
+        for _ in digest:
+            await asyncio.sleep(0)
+        return Verification(index, (MemberDigest(self._node_id, SAME, digest.result),))
 
     def status(self) -> Status:
         """Return the status of a cluster with this node as its only member and leader."""

@@ -32,7 +32,7 @@ class Format(NamedTuple):
     split_entry: Callable[[bytes], PackedEntry]
     encode_chunk: Callable[[Sequence[Record]], bytes]
     decode_chunk: Callable[[bytes], list[Record]]
-    # The same for the snapshot files of a Raft node, which may have references to values on its disk.
+    # The same for snapshots that may have references to values on a node's disk or in PostgreSQL.
     encode_local_chunk: Callable[[Sequence[Record]], bytes]
     decode_local_chunk: Callable[[bytes], list[Record]]
 

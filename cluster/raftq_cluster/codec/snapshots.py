@@ -40,7 +40,7 @@ def encode_local_chunk(records: Sequence[Record]) -> bytes:
 
 
 def decode_local_chunk(data: bytes) -> list[Record]:
-    """Unpack a chunk that may have references, which are valid only on the node that wrote it.
+    """Unpack a chunk that may have references, which are valid only on the node or database that has stored it.
 
     Raises:
         CodecError: the bytes are not a valid chunk.

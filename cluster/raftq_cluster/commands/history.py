@@ -167,12 +167,12 @@ def _give_to(cluster_id: str) -> Program[None]:
 
 
 async def record_in_postgres(
-    settings: Settings, marks: ReplayedMarks, index: int, now_ms: int
+    settings: Settings, marks: ReplayedMarks, index: int, now_ms: int, loader: ValueLoader
 ) -> None:
     """Add the marks of a replay that has ended with this entry. A failure is printed."""
     try:
         async with _opened(settings, is_read_only=False) as (tables, cluster_id):
-            await marks.write(OwnedDatabase(tables, lambda: cluster_id), index, now_ms)
+            await marks.write(OwnedDatabase(tables, lambda: cluster_id), index, now_ms, loader.rows)
     except (BackendError, StartError) as error:
         click.echo(f"The job history lacks the jobs of the last entries: {error}")
 

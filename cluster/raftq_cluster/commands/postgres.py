@@ -18,6 +18,7 @@ _STATUS_QUERIES: Final = {
     "bytes of the log": "SELECT pg_total_relation_size('{schema}.log')",
     "log index of the snapshot": "SELECT max(index) FROM {schema}.snapshot",
     "bytes of the snapshot": "SELECT pg_total_relation_size('{schema}.snapshot')",
+    "bytes of large values": "SELECT pg_total_relation_size('{schema}.value')",
     "tasks in the inbox": "SELECT CASE WHEN count(*) > 100000 THEN 'over 100000' ELSE count(*)::text END"
     " FROM (SELECT FROM {schema}.inbox LIMIT 100001) first",
     "rejected tasks": "SELECT count(*) FROM {schema}.rejected",

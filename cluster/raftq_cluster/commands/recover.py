@@ -171,7 +171,9 @@ async def _recover_postgres(
         _report(recovery, replayed.machine)
         if export is not None:
             store = await log_connection.read_store_info(database)
-            await _export(_Offline(replayed.machine, "postgres", store.cluster_id), export)
+            async with log.value_loader(database, replayed.machine) as loader:
+                state = _Offline(replayed.machine, "postgres", store.cluster_id, loader.records)
+                await _export(state, export)
             return
         _refuse_if_running(await log.running_nodes(connection, database))
         recovery.check_can_resume(replayed.machine, wall_clock_ms())
@@ -184,7 +186,9 @@ async def _recover_postgres(
         raise StartError(f"the database refuses: {connections.error_message(error)}") from error
     finally:
         connection.close()
-    await record_in_postgres(settings, marks, replayed.last.log_index, replayed.machine.now_ms)
+    async with log.value_loader(database, replayed.machine) as loader:
+        index, now_ms = replayed.last.log_index, replayed.machine.now_ms
+        await record_in_postgres(settings, marks, index, now_ms, loader)
     click.echo(f"Schema {database.schema} is recovered. Start the nodes.")
 
 
@@ -250,7 +254,7 @@ class _Offline(MemoryBackend):
         self, machine: Machine, backend: str, cluster_id: str, load: LoadRecords = in_memory
     ) -> None:
         super().__init__()
-        self._load = load
+        self._load_records = load
         # A running node refuses to export during a move. The file has its phase, so it continues after the import.
         while machine.prefixes.dropping:
             prefix_moves.drop_some(machine)
@@ -271,7 +275,7 @@ class _Offline(MemoryBackend):
     ) -> AsyncIterator[Sequence[Record]]:
         del stale
         with closing(export_records(self._machine, prefix)) as batches:
-            async with aclosing(self._load(batches)) as loaded:
+            async with aclosing(self._load_records(batches)) as loaded:
                 async for records in loaded:
                     yield records
 

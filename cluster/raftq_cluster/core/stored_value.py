@@ -1,4 +1,4 @@
-"""A reference to a task's value that this node keeps on disk; see ``backends/raft/values``.
+"""A reference to a task's value on disk; see ``backends/raft/values`` and ``backends/postgres/values``.
 
 Which values are on disk differs between nodes. So the state machine may use only the length of a task's value, and the
 backend replaces references by bytes before they reach the service.

@@ -21,7 +21,7 @@ from tests.support.state_machine.task_table import (
 )
 
 from raftq_cluster.backends.api import SAME, Ready
-from raftq_cluster.backends.raft.backend import RaftBackend
+from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
@@ -407,7 +407,7 @@ async def test_stop_is_idempotent(subject: Subject) -> None:
 async def test_backend_matches_model_over_long_history(subject: Subject, seed: int) -> None:
     random = Random(seed)
     model = Model()
-    model.may_omit_values = isinstance(subject.backend, RaftBackend)
+    model.may_omit_values = not isinstance(subject.backend, MemoryBackend)
     maker = Maker(model, random.choice, [f"t{number}" for number in range(12)])
     for _ in range(150):
         subject.pass_ms(random.choice(STEPS_MS))

@@ -181,8 +181,9 @@ async def test_configure_changes_and_removes_single_settings(client):
 
 @pytest.mark.asyncio
 async def test_responses_carry_log_index(client):
-    first = await client.modify(inserts=[Insert("q")])
-    second = await client.modify(inserts=[Insert("q")])
+    empty = Insert("q", b"")  # on PostgreSQL, moving a value is a log entry
+    first = await client.modify(inserts=[empty])
+    second = await client.modify(inserts=[empty])
     assert 0 < first.index < second.index == client.last_index
     await client.tasks("q")
     assert client.last_index == second.index

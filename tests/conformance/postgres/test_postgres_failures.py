@@ -12,6 +12,7 @@ from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.postgres.server import PostgresServer, shared_server
 from tests.support.state_machine.task_table import claim, header, modify
 
+from raftq_cluster.backends import readiness
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.postgres import backend, snapshots
 from raftq_cluster.backends.postgres.connections import Database
@@ -46,7 +47,10 @@ async def have_equal_states(*subjects: Subject) -> bool:
     return len({subject.backend._machine.digest() for subject in subjects}) == 1
 
 
-async def test_append_loses_nothing_when_server_process_is_terminated(database: Database) -> None:
+async def test_append_loses_nothing_when_server_process_is_terminated(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(readiness, "PROBE_TIMEOUT_S", ANSWER_S)  # or kills in a row are an outage
     async with (
         node_over(database) as one,
         node_over(database) as two,

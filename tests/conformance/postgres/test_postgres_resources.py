@@ -117,17 +117,17 @@ async def test_writes_are_throttled_while_the_log_outgrows_a_slow_snapshot(
 async def test_snapshot_is_written_and_loaded_in_bounded_parts(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "MAX_PART_BYTES", 25_000)
+    monkeypatch.setattr(snapshots, "MAX_PART_BYTES", 1_300)
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
     parts = f"SELECT count(DISTINCT index), count(*), max(octet_length(records)) FROM {database.schema}.snapshot"
     async with node_over(database) as node, person_at(database) as person:
-        await node.run(*[insert(f"t{number}", 10_000) for number in range(50)])
+        await node.run(*[insert(f"t{number}", 500) for number in range(50)])
         for _ in range(2):  # the second snapshot replaces the first
-            node.backend._snapshots.note_applied(1e9, 0)
+            node.backend._snapshots.request()
             await node.do(op.Tick())
             await until(lambda: node.backend._snapshots._task is None)
         indexes, count, largest = await person.fetchrow(parts)
-    assert (indexes, count >= 25, largest <= 25_000) == (1, True, True)
+    assert (indexes, count >= 25, largest <= 1_300) == (1, True, True)
     async with node_over(database) as late:
         assert len(await late.ask(queries.Tasks("/a", "", (), 99, omit_values=True))) == 50
 

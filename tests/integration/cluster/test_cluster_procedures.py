@@ -12,9 +12,10 @@ from typing import Final, NamedTuple
 
 import pytest
 from tests.support.in_process.shard_pair import SECRET
+from tests.support.procedures import manual_table
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.hasty_raftqd import POISONED, PROGRAM, SEGMENT_BYTES
-from tests.support.processes.node import REPOSITORY, NodeProcess, run_module, run_raftq
+from tests.support.processes.node import NodeProcess, run_module, run_raftq
 
 import raftq
 from free_ports import free_address
@@ -29,14 +30,6 @@ FOLDERS: Final = {
 # An erasure keeps its search text, so the test searches for ``CUSTOMER`` and looks for the rest in the files.
 CUSTOMER: Final = "ada@example.org"
 SECRETS: Final = {store: f"the secret in the {store}" for store in FOLDERS}
-
-
-def manual_table() -> dict[str, dict[str, str]]:
-    """Return the cells by procedure and store."""
-    text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", (REPOSITORY / "docs/procedures.md").read_text())
-    lines = text[text.index("| procedure |") :].partition("\n\n")[0].replace("`", "").splitlines()
-    (_, *stores), _, *rows = [[it.strip() for it in line.split("|")[1:-1]] for line in lines]
-    return {name: dict(zip(stores, cells, strict=True)) for name, *cells in rows}
 
 
 def value_for(store: str) -> str:

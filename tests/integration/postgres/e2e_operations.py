@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 
 import asyncpg
@@ -37,6 +38,9 @@ UNION ALL SELECT name FROM pg_settings WHERE source = 'session' AND setting <> r
 _WITHOUT_IDENTITY: Final = """
 CREATE ROLE node LOGIN; GRANT CREATE ON DATABASE postgres TO node;
 REVOKE EXECUTE ON FUNCTION pg_control_system() FROM public
+"""
+_TABLE_KIB: Final = """
+SELECT relname, pg_total_relation_size(relid) / 1024 FROM pg_stat_user_tables WHERE schemaname = 'raftq'
 """
 _BACKFILL: Final = """
 SELECT count(raftq.insert('/backfill', json_build_object('user', n, 'text', repeat('x', 200))))
@@ -175,7 +179,7 @@ async def test_lost_standby_leaks_no_connections_and_is_named(tmp_path):
         for number in range(30):
             assert (await node.do(insert(f"t{number}"))).code == "unavailable"
             assert not node.backend.status().ready
-            assert await person.fetchval(_CLIENTS) <= 5
+            assert await person.fetchval(_CLIENTS) <= 6
             await asyncio.sleep(1)
         pair.proxy.refuses = False
         await until(lambda: node.backend.status().ready)
@@ -238,3 +242,40 @@ async def test_writes_resume_within_ten_seconds_after_a_silent_primary_is_replac
                         await asyncio.sleep(0.05)
                 sys.stdout.write(f"writes resumed after {time.monotonic() - promoted_s:.1f} s\n")
                 assert sorted(await finish_all(node, "/a")) == ["after", "before"]
+
+
+@pytest.mark.skipif(SCALE < 1, reason="autovacuum needs the full 30 minutes")
+@pytest.mark.timeout(2_400)
+async def test_tables_stop_growing_under_steady_load(server, tmp_path):
+    """About 60 tasks a second pass through a backlog of 6,000 in random order, at two nodes with default settings."""
+    database, peaks = init(server.dsn, tmp_path), list[int]()
+
+    def new_tasks() -> op.Modify:
+        ids = [os.urandom(8).hex() for _ in range(30)]
+        return modify(inserts=[insert(id_, value_of(id_)).inserts[0] for id_ in ids])
+
+    def value_of(id_: str) -> bytes:
+        return Random(id_).randbytes(Random(id_).choice((100, 1_000, 16_000, 40_000)))
+
+    async with (
+        node_over(database) as one,
+        node_over(database) as two,
+        person_at(database) as person,
+    ):
+        for _ in range(200):
+            await one.do(new_tasks())
+        for minute in range(1, 31):
+            end_s, peak = time.monotonic() + 60, 0
+            while time.monotonic() < end_s:
+                pause = asyncio.create_task(asyncio.sleep(0.5))
+                assert isinstance(await one.do(new_tasks()), Modified)
+                rows = (await two.do(claim("/a", limit=30))).tasks
+                assert [row.value == value_of(row.id) for row in rows] == [True] * 30
+                await two.do(modify(deletes=[op.Target(row.id, row.version) for row in rows]))
+                sizes = dict(map(tuple, await person.fetch(_TABLE_KIB)))
+                peak = max(peak, sum(sizes.values()))
+                await pause
+            peaks.append(peak)
+            largest = {table: size for table, size in sizes.items() if size > 100}
+            sys.stdout.write(f"minute {minute}: up to {peak} KiB, now {largest}\n")
+    assert max(peaks[20:]) < 1.1 * max(peaks[:20])

@@ -1,20 +1,31 @@
 """What the procedures of ``docs/procedures.md`` do with the tables of a PostgreSQL schema."""
 
-import asyncio
 import re
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any
 
-import asyncpg
+import psycopg
 import pytest
 from tests.support.postgres.server import fresh_flags, shared_server
+from tests.support.procedures import manual_table
 from tests.support.processes.cluster import until
 from tests.support.processes.hasty_raftqd import POISONED, PROGRAM
-from tests.support.processes.node import NodeProcess, run_module, run_raftqd
+from tests.support.processes.node import NodeProcess, run_module, run_raftq, run_raftqd
 
 import raftq
 
 Flags = tuple[str, ...]
+TABLE = manual_table("## With PostgreSQL")
+COLUMNS = {
+    "log": "entry",
+    "snapshot": "records",
+    "value": "value",
+    "history": "convert_to(value, 'UTF8')",
+}
+ENV = {POISONED: "1"}
 
 
 @pytest.fixture
@@ -37,48 +48,136 @@ def history_of(node: NodeProcess) -> list[str]:
     return [record.value for record in reversed(page.records)]
 
 
-def tables_with(text: str, flags: Flags) -> set[str]:
-    columns = {"log": "entry", "snapshot": "records", "history": "convert_to(value, 'UTF8')"}
+def value_for(table: str) -> str:
+    return f"ada: the secret in the {table}".ljust(600 if table in {"value", "history"} else 0)
 
-    async def find() -> set[str]:
-        connection = await asyncpg.connect(flags[3])
-        found = set()
-        for table, column in columns.items():
-            sql = (
-                f"SELECT count(*) FROM {flags[5]}.{table} WHERE position($1::bytea IN {column}) > 0"
+
+class Site:
+    """A schema and its node. Each procedure returns the site that has the data afterwards."""
+
+    def __init__(self, folder: Path, stack: ExitStack, flags: Flags = ()) -> None:
+        self._folder, self._stack = folder, stack
+        self._flags = flags or stack.enter_context(fresh_flags(shared_server()))
+        self.node = self._new_node()
+
+    def _new_node(self) -> NodeProcess:
+        folder = Path(mkdtemp(dir=self._folder)) / "node"
+        return self._stack.enter_context(
+            NodeProcess(folder, *self._flags, program=PROGRAM, env=ENV)
+        )
+
+    def _sql(self, sql: str, *values: Any) -> bool:
+        with psycopg.connect(self._flags[3], autocommit=True) as connection:
+            return connection.execute(sql.format(self._flags[5]), values).rowcount > 0
+
+    def _raftq(self, *arguments: str) -> None:
+        result = run_raftq("--url", self.node.text_url, *arguments, cwd=self._folder)
+        assert result.returncode == 0, result.stderr
+
+    def places_of(self, table: str) -> set[str]:
+        secret = f"secret in the {table}".encode()
+        return {
+            name
+            for name, column in COLUMNS.items()
+            if self._sql(f"SELECT FROM {{}}.{name} WHERE position(%s IN {column}) > 0", secret)
+        }
+
+    def serves(self, table: str) -> bool:
+        if table == "history":
+            return value_for(table) in history_of(self.node)
+        with raftq.Client(self.node.text_url) as client:
+            return value_for(table) in [task.value for task in client.tasks("q")]
+
+    def fill(self) -> None:
+        """Put one secret into each table, and remove it from the log."""
+        end_tasks(self.node, value_for("history"))
+        assert self.serves("history")
+        with raftq.Client(self.node.text_url) as client:
+            client.modify(
+                inserts=[raftq.Insert("q", value_for(it)) for it in ("snapshot", "value")]
             )
-            if await connection.fetchval(sql, text.encode()):
-                found.add(table)
-        await connection.close()
-        return found
+            for _ in range(2):
+                client.put("other", "x" * 600_000)
+            until(lambda: "snapshot" in self.places_of("snapshot"), "the node writes a snapshot")
+            self._sql("SELECT {}.compact(0, 0)")
+            client.put("q", value_for("log"))
+        assert all(self.places_of(it) == {it} for it in ("log", "snapshot", "value"))
 
-    return asyncio.run(find())
-
-
-def test_erasure_leaves_no_row_with_the_data(tmp_path: Path, flags: Flags) -> None:
-    first, second = (NodeProcess(tmp_path / name, *flags, program=PROGRAM) for name in "ab")
-    with first, second, raftq.Client(first.text_url) as client:
-        end_tasks(first, "ada, born 1815", "bob")
-        assert (len(history_of(first)), tables_with("1815", flags)) == (2, {"log", "history"})
-        client.put("q", "waiting")
-        client.delete_history(text="ada")
-        until(lambda: all("purged erased" in it.logs() for it in (first, second)), "the purges")
-        assert (tables_with("born 1815", flags), history_of(second)) == (set(), ["bob"])
-        assert [task.value for task in client.tasks("q")] == ["waiting"]
-
-
-def test_recover_keeps_the_history_without_a_gap(tmp_path: Path, flags: Flags) -> None:
-    env = {POISONED: "1"}
-    with NodeProcess(tmp_path / "a", *flags, program=PROGRAM, env=env) as node:
-        end_tasks(node, "before")
-        with raftq.Client(node.text_url, timeout=1) as client, pytest.raises(raftq.RaftqError):
+    def _recover(self, *flags: str) -> None:
+        with raftq.Client(self.node.text_url, timeout=1) as client, pytest.raises(raftq.RaftqError):
             client.put("/poison", 1)
-        node.wait()
-        (entry,) = set(re.findall(r"raftqd recover (\d+)", node.logs()))
-        command = (PROGRAM, "recover", entry, "--yes", *flags)
-        until(lambda: not run_module(*command, cwd=tmp_path, env=env).returncode, "it recovers")
-        end_tasks(node.start(), "after")
-        assert history_of(node) == ["before", "after"]
+        self.node.wait()
+        (entry,) = set(re.findall(r"raftqd recover (\d+)", self.node.logs()))
+        command = (PROGRAM, "recover", entry, *flags, *self._flags)
+        until(lambda: not run_module(*command, cwd=self._folder, env=ENV).returncode, "it recovers")
+
+    def _import_elsewhere(self) -> "Site":
+        new = Site(self._folder, self._stack)
+        new._raftq("import", "file")
+        return new
+
+    def replace_a_node(self) -> "Site":
+        self.node.kill()
+        self.node = self._new_node()
+        return self
+
+    def recover(self) -> "Site":
+        self._recover("--yes")
+        end_tasks(self.node.start(), "after")
+        assert history_of(self.node) == [value_for("history"), "after"]
+        return self
+
+    def recover_export(self) -> "Site":
+        self._recover("--export", "file")
+        return self._import_elsewhere()
+
+    def pg_dump(self) -> "Site":
+        server, dsn, schema = shared_server(), self._flags[3], self._flags[5]
+        self._sql("CREATE DATABASE {}")
+        self._stack.callback(self._sql, "DROP DATABASE {} (FORCE)")
+        copy = psycopg.conninfo.make_conninfo(dsn, dbname=schema)
+        server.run("pg_dump", "--format=custom", "--schema", schema, "--file", "dump", dsn)
+        server.run("pg_restore", "--exit-on-error", "--dbname", copy, "dump")
+        return Site(self._folder, self._stack, (*self._flags[:3], copy, *self._flags[4:]))
+
+    def export_and_import(self) -> "Site":
+        self._raftq("export", "file")
+        return self._import_elsewhere()
+
+    def import_replace(self) -> "Site":
+        Site(self._folder, self._stack)._raftq("export", "file")
+        self._raftq("import", "file", "--replace", "--yes")
+        return self
+
+    def erasure(self) -> "Site":
+        nodes = (self.node, self._new_node())
+        end_tasks(self.node, "bob")
+        with raftq.Client(self.node.text_url) as client:
+            client.modify(deletes=list(client.tasks("q")))
+            client.delete_history(text="ada")
+            until(lambda: all("purged erased" in it.logs() for it in nodes), "the purges")
+            assert [task.value for task in client.tasks("other")] == ["x" * 600_000] * 2
+        assert history_of(nodes[1]) == ["bob"]
+        return self
+
+
+@pytest.mark.parametrize("name", TABLE)
+def test_procedure_does_with_each_table_what_the_manual_says(name: str, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        site = Site(tmp_path, stack)
+        site.fill()
+        after = getattr(site, re.sub(r"\W+", "_", name.lower()))()
+        for table in COLUMNS:
+            if after.serves(table):
+                word = "kept" if after is site else "copied"
+            elif after.places_of(table):
+                word = "deleted"
+            else:
+                word = "purged" if after is site else "not copied"
+            # A snapshot can remove deleted data at any time.
+            assert word in {TABLE[name][table], TABLE[name][table].replace("deleted", "purged")}, (
+                table
+            )
 
 
 def test_history_backup_and_restore_work_between_backends(tmp_path: Path, flags: Flags) -> None:

@@ -126,7 +126,9 @@ class NodeOverPostgres:
         self._server = server
         self.database = database
         self.now_ms = now_ms
-        self.backend: Backend = postgres_backend(database, clock=lambda: self.now_ms, seed=1)
+        self.backend: Backend = postgres_backend(
+            database, spills_all=True, clock=lambda: self.now_ms, seed=1
+        )
 
     def pass_ms(self, ms: int) -> None:
         self.now_ms += ms

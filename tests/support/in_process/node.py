@@ -170,7 +170,7 @@ async def _opened_store(
     store = _current[-1]
     if store == POSTGRES:
         async with fresh_schema(shared_server()) as database:
-            yield postgres_backend(database, node_id=NODE_ID, clock=clock, seed=1)
+            yield postgres_backend(database, spills_all=True, node_id=NODE_ID, clock=clock, seed=1)
     elif store == RAFT:
         yield RaftNode(
             VirtualDisk(), clocks=_HandsOf(clock), node_id=NODE_ID, spill=SPILL_ALL

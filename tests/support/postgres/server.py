@@ -44,6 +44,8 @@ _EMPTY: Final = """
 DELETE FROM raftq.log; DELETE FROM raftq.snapshot; DELETE FROM raftq.inbox; DELETE FROM raftq.member;
 DELETE FROM raftq.history; DELETE FROM raftq.history_stats; DELETE FROM raftq.history_deletions;
 UPDATE raftq.history_coverage SET coverage = '{}';
+DELETE FROM raftq.value; DELETE FROM raftq.unused_value; DELETE FROM raftq.queue_stats;
+UPDATE raftq.queue_stats_version SET updated_at = 'epoch';
 DELETE FROM raftq.rejected; DELETE FROM raftq.permission;
 UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT, full_prefixes = DEFAULT;
 """

@@ -15,6 +15,7 @@ from raftq_cluster.backends.raft.values.spiller import SpillLimits
 PROGRAM: Final = "tests.support.processes.hasty_raftqd"
 POISONED: Final = "POISONED"
 SEGMENT_BYTES: Final = 64 << 10  # also the size of the log that causes a snapshot
+_SPILL: Final = SpillLimits(young_bytes=0, batch_bytes=0)
 _INTERVALS_S: Final = {
     "backends.raft.node.TICK_S": 0.2,
     "backends.raft.node.LAGGING_S": 1.0,
@@ -27,14 +28,15 @@ _INTERVALS_S: Final = {
 def _small_environment(**fields: Any) -> NodeEnvironment:
     environment = NodeEnvironment(**fields)
     limits = environment.compaction_limits._replace(min_bytes_between=SEGMENT_BYTES, entries_kept=0)
-    spill = SpillLimits(young_bytes=0, batch_bytes=0)
     return replace(
-        environment, compaction_limits=limits, spill_limits=spill, segment_bytes=SEGMENT_BYTES
+        environment, compaction_limits=limits, spill_limits=_SPILL, segment_bytes=SEGMENT_BYTES
     )
 
 
 if __name__ == "__main__":
     patch("raftq_cluster.node.NodeEnvironment", _small_environment).start()
+    patch("raftq_cluster.backends.postgres.backend.SPILL_LIMITS", _SPILL).start()
+    patch("raftq_cluster.backends.postgres.snapshots.LOG_BYTES", 16 * SEGMENT_BYTES).start()
     for name, seconds in _INTERVALS_S.items():
         patch(f"raftq_cluster.{name}", seconds).start()
     if os.environ.get(POISONED):

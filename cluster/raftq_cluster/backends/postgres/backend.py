@@ -23,23 +23,29 @@ import shlex
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing
-from typing import Final
+from contextlib import aclosing, closing
+from functools import partial
+from typing import Any, Final
 from uuid import uuid4
 
 import structlog
 
 from raftq_cluster.backends.api import (
+    DAMAGED,
+    NONE,
+    SAME,
     UNAVAILABLE,
     Admission,
     BackendError,
     Load,
     MemberChange,
+    MemberDigest,
     RaiseFormat,
     ReadRequest,
     ReadResult,
     Sink,
     Status,
+    Verification,
     WarningsOf,
     WorkersOf,
     too_old,
@@ -47,9 +53,10 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
 from raftq_cluster.backends.poison_entry import PoisonEntryError
-from raftq_cluster.backends.postgres import log_connection, snapshots
+from raftq_cluster.backends.postgres import log_connection, snapshots, values
 from raftq_cluster.backends.postgres.batches import NO_RESPONSE, Batch, Proposal, next_batch
-from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
+from raftq_cluster.backends.postgres.connections import FAILURES, Database, Session, error_message
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.history import PostgresHistory
 from raftq_cluster.backends.postgres.inbox import Inbox, Portion
 from raftq_cluster.backends.postgres.log_connection import (
@@ -57,6 +64,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     NEW_EPOCH,
     NEW_SERVER,
     START,
+    VALUES,
     LogConnection,
     NotInLogError,
     Position,
@@ -65,15 +73,20 @@ from raftq_cluster.backends.postgres.log_connection import (
     UnusableLogError,
 )
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
+from raftq_cluster.backends.postgres.maintenance import Maintenance
 from raftq_cluster.backends.postgres.notifications import InsertLimits, Peers
+from raftq_cluster.backends.raft.values.loading import ValueLoader
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
 from raftq_cluster.core.operations import Operation, Tick
-from raftq_cluster.core.queries import Time
+from raftq_cluster.core.outcomes import ValueRow
+from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.task_logs import task_id_of
 
 REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a slow database
 # A readiness probe may take this many times as long as the last commit in addition: it waits for one commit, and shares
@@ -85,6 +98,10 @@ YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries fo
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _OUTAGE_RETRY_DELAY_S: Final = 0.5  # the same during an outage
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
+SPILL_LIMITS: Final = SpillLimits()
+_SPILL_ENTRIES: Final = 8  # these move more than one round trip adds, and more than stays in memory
+_SPILL_RETRY_S: Final = 5.0  # values stay in memory for this long if their table is locked
+_LOAD_TRIES: Final = 4  # for the job history, which can wait for a failover
 _NOT_RUNNING: Final = "the node is not running"
 _EXPORT_INCOMPLETE: Final = (
     "the export would omit SQL inserts that wait for capacity or for a lock: raise the limit that 'raftq check'"
@@ -132,6 +149,8 @@ class PostgresBackend(LogBackend):
         self._admission = admission
         self._inbox = Inbox(admission)
         self._snapshots = snapshots.SnapshotWriter(database)
+        self._init_values(database)
+        self._maintenance = Maintenance(Session(self._connect), database.schema, self.read)
         self._store = StoreInfo()  # read by ``start``
         self._position = START  # the last applied entry
         self._missing_index = 0  # index of the last entry that was found missing from the log
@@ -153,6 +172,16 @@ class PostgresBackend(LogBackend):
         )
         self._last_failure = ""  # why the last round trip failed; "" if it succeeded
 
+    def _init_values(self, database: Database) -> None:
+        self.spill_limits = SPILL_LIMITS  # may be changed before ``start``
+        self._next_spill_s = 0.0
+        self._snapshot_spills = 0  # since a snapshot has become due
+        self._values = values.TableReader(
+            Session(self._connect), database.schema, lambda: self._machine, self._wait_until_fresh
+        )
+        self._loader = ValueLoader(self._values, self._announce_claimable)
+        self._load_records = self._loader.records
+
     async def start(self) -> None:
         """Load the snapshot, apply the log after it, and start serving. See ``Backend``."""
         try:
@@ -167,8 +196,9 @@ class PostgresBackend(LogBackend):
             raise StartError(f"the database refuses this node: {error_message(error)}") from error
         finally:
             if not self._is_running:
+                await self._values.close()
                 self._connection.close()
-        loops = (self._run(), self._enforce_timeouts(), self._peers.run())
+        loops = (self._run(), self._enforce_timeouts(), self._peers.run(), self._maintenance.run())
         self._tasks = [asyncio.create_task(self._run_or_fail_node(loop)) for loop in loops]
         # Append an entry now, so that the leases get their grace period before any client is served.
         self.submit([Tick()], discard_outcomes)
@@ -187,8 +217,12 @@ class PostgresBackend(LogBackend):
             task.cancel()
         await asyncio.wait(others)
         await self._snapshots.stop()
+        await self._values.close()
         await self._peers.close()
         self._connection.close()
+
+    async def _connect(self) -> Connection:
+        return await log_connection.connect(self._database, self._connection.epoch)
 
     async def _run_or_fail_node(self, loop: Awaitable[None]) -> None:
         """Run a background loop, and stop the node if the loop raises."""
@@ -237,6 +271,31 @@ class PostgresBackend(LogBackend):
         if self._has_failed:  # a poison entry may have half changed the state between two steps
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         return answer
+
+    async def _answer(self, query: ReadRequest) -> Any:
+        if isinstance(query, Digest):
+            return (await self.verify(0)).members[0].digest
+        return await self._loader.query(query, super()._answer(query))
+
+    def load_values(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
+        async def load() -> list[ValueRow | None]:
+            for _ in range(_LOAD_TRIES):
+                if all(loaded := await self._loader.rows(rows)) or not self._is_running:
+                    break
+            return loaded
+
+        return self._values.spawn(load())
+
+    async def verify(self, entry: int) -> Verification:
+        """Compute the digest of this node's state, which reads every value."""
+        del entry
+        machine, index = self._machine, self._machine.index
+        with closing(machine.start_digest()) as digest:
+            is_damaged = await self._loader.complete(
+                digest, lambda: machine is self._machine and self.status().ready
+            )
+        state = SAME if digest.result else DAMAGED if is_damaged else NONE
+        return Verification(index, (MemberDigest(self._node_id, state, digest.result),))
 
     async def refresh(self) -> None:
         """Apply the entries that other nodes have appended."""
@@ -326,10 +385,10 @@ class PostgresBackend(LogBackend):
         while not is_covered:  # another node may be writing a snapshot, or the database has failed
             self._snapshots.request()
             await self.read(Time())  # only a round trip begins a snapshot
-            is_covered = await self._snapshots.latest_index() >= index
             await asyncio.sleep(PURGE_DELAY_S)
+            is_covered = await self._snapshots.latest_index() >= index
         try:
-            await snapshots.delete_log_before(self._database, self._connection.epoch, index)
+            await snapshots.purge_before(self._database, self._connection.epoch, index)
         except (*FAILURES, StartError) as error:
             raise BackendError(UNAVAILABLE, error_message(error)) from error
 
@@ -376,7 +435,7 @@ class PostgresBackend(LogBackend):
         """
         # Connect first, so that a failure to connect leaves the batch unsent.
         if await self._connection.open():
-            self._inbox.restart()
+            self._on_new_server()
         batch, reader_count = self._current_batch(), len(self._readers)
         portion, inbox_seen = await self._check_inbox(batch)
         if batch is not None and batch.has_failed:  # its callers have timed out meanwhile
@@ -389,15 +448,50 @@ class PostgresBackend(LogBackend):
             is_caught_up = await self._read_and_answer(batch, inbox_seen)
         if is_caught_up:
             self._wake_readers(reader_count, is_fresh=True)
-            self._snapshots.start_if_due(self._machine, self._position, self._connection.epoch)
+            await self._compact()
         return is_caught_up
+
+    async def _compact(self) -> None:
+        """Move old values into their table, and start a snapshot if one is due."""
+        _, young_bytes, batch_bytes = self.spill_limits
+        for _ in range(_SPILL_ENTRIES):  # clients wait, which limits the memory
+            if self._machine.offered.size_bytes <= young_bytes + batch_bytes:
+                break
+            await self._spill(young_bytes)
+        if self._snapshots.is_due(self._machine):
+            # Every snapshot would write the newest values again. So they move first, in turns with the requests.
+            await self._spill(0)
+            self._snapshot_spills += 1
+            if not self._machine.offered.size_bytes or self._snapshot_spills >= _SPILL_ENTRIES:
+                self._snapshot_spills = 0
+                self._snapshots.start(self._machine, self._position, self._connection.epoch)
+
+    async def _spill(self, young_bytes: int) -> None:
+        """Log one ``VALUES`` entry, if there are values before the newest ``young_bytes``."""
+        now_s = time.monotonic()
+        if now_s >= self._next_spill_s and (
+            batch := values.oldest_values(self._machine, young_bytes)
+        ):
+            rows = await self._connection.append(self._position, batch, None, None)
+            self._next_spill_s = 0.0 if rows else now_s + _SPILL_RETRY_S
+            self._peers.note_appended()
+            await self._apply_rows(rows)
+
+    def _on_new_server(self) -> None:
+        """Forget what may belong to another server."""
+        self._inbox.restart()
+        self._values.session.close()
+        self._maintenance.session.close()
 
     def _accepts_inbox(self) -> bool:
         """Return whether to take tasks from the inbox. They wait there during an import, and while the store is full."""
         return self._is_running and self._machine.import_progress is None and not self._is_full()
 
     def load(self) -> Load:
-        return super().load()._replace(max_memory=self._peers.max_memory())
+        load, stored = super().load(), self._machine.stored_bytes
+        return load._replace(
+            max_memory=self._peers.max_memory(), stored_bytes=stored, value_file_bytes=stored
+        )
 
     def _is_full(self) -> bool:
         return self._admission.free_bytes(self.load()) <= 0
@@ -499,11 +593,13 @@ class PostgresBackend(LogBackend):
     async def _apply_rows(self, rows: Sequence[Row]) -> None:
         yielded_s = time.perf_counter()
         for row in rows:
-            began_s = time.perf_counter()
+            began_s, stored_bytes = time.perf_counter(), self._machine.stored_bytes
+            self._values.is_used |= row.kind == VALUES
             entry_bytes = len(self._batch.entry if self._batch and not row.entry else row.entry)
             self._apply_row(row)
+            values.drop_stale_offers(self._machine, self.spill_limits.young_bytes)
             ended_s = time.perf_counter()
-            self._snapshots.note_applied(ended_s - began_s, entry_bytes)
+            self._snapshots.note_applied(ended_s - began_s, entry_bytes, stored_bytes)
             if ended_s - yielded_s > YIELD_AFTER_S:
                 await asyncio.sleep(0)
                 yielded_s = time.perf_counter()
@@ -520,13 +616,14 @@ class PostgresBackend(LogBackend):
         is_own = batch is not None and row.id == batch.id
         if batch is not None and is_own:
             seed, segments = batch.seed, [proposal.operations for proposal in batch.proposals]
-            sinks = [] if batch.has_failed else [proposal.report for proposal in batch.proposals]
+            if not batch.has_failed:
+                sinks = [partial(self._loader.call_sink, it.sink) for it in batch.proposals]
             # Other entries may be old, or copied from another server. So only this one sets the clock.
             self._clock_offset_ms = row.at_ms - _monotonic_ms()
         else:
             seed, segments = decode_row(row)
         if row.kind == NEW_EPOCH:  # behind a pooler, the server can change without a new connection
-            self._inbox.restart()
+            self._on_new_server()
         self._position = Position(row.log_index, row.id)
         prepare_machine(self._machine, row)
         self._apply(row.log_index, row.at_ms, seed, segments, sinks)
@@ -564,6 +661,8 @@ class PostgresBackend(LogBackend):
                 batch.sent_after = position.log_index  # if logged, it comes after the snapshot
         self._position = position
         self._snapshots.note_loaded(position.log_index)
+        machine.offer_values_from(self.spill_limits.min_value_bytes)
+        self._values.is_used |= machine.stored_bytes > 0
         self._replace_state(machine)
         await asyncio.to_thread(old_machine.free_memory)
 
@@ -572,6 +671,9 @@ class PostgresBackend(LogBackend):
     def applied(self) -> int:
         """Return the index of the last applied entry."""
         return self._position.log_index
+
+    def oldest_needed_index(self) -> int:
+        return self._values.oldest_needed_index()
 
     def history_tables(self) -> PostgresHistory:
         """Return the tables of the job history, with connections of their own."""
@@ -596,6 +698,7 @@ class PostgresBackend(LogBackend):
     def status(self) -> Status:
         """Return the status, with the other nodes as of a second ago. Every node reports itself as the leader."""
         outage = self._readiness.outage if self._is_running else _NOT_RUNNING
+        self._values.forget_unused()
         return Status(
             cluster_id=self._store.cluster_id,
             node=self._node_id,
@@ -605,6 +708,7 @@ class PostgresBackend(LogBackend):
             leader="" if outage else self._node_id,
             index=self._position.log_index,
             members=self._peers.members(),
+            damaged_tasks=tuple(dict.fromkeys(map(task_id_of, self._values.damaged))),
             log_format=self._machine.rules,
             warnings=tuple(self._peers.inbox_warnings()),
             outage=outage,

@@ -45,6 +45,7 @@ class Batch:
         self.has_failed = False  # the failure has been reported to its callers
         self.must_be_logged = False  # set if the database needs an append, whatever the batch does
         self.entry = encode_entry(0, seed, segments)  # time 0: the database sets it
+        self.values: dict[int, bytes] = {}  # the rows that a ``VALUES`` entry adds, by id
         # None while the batch is certainly not in the log. Otherwise it may be in the log, but only after this index.
         # ``backend.py`` sets it when it sends the batch, resets it if that first send certainly logged nothing, and
         # moves it to the index of a reloaded snapshot that cannot contain the batch.

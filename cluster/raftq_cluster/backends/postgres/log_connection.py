@@ -26,12 +26,13 @@ OPERATIONS: Final = 0  # a node's batch
 TASKS: Final = 1  # tasks from the inbox
 NEW_EPOCH: Final = 2  # nothing: a standby was promoted, or the tables were upgraded or restored
 FORMAT: Final = 4  # nothing: an operator has raised the log format
+VALUES: Final = 6  # the tasks and chunks whose values have moved to the table ``value``
 # Rows of these kinds are not entries, but notices for the caller.
 INBOX: Final = 3  # the inbox has new tasks
 NEW_SERVER: Final = 5  # the next ``append`` will log ``NEW_EPOCH``
 
 MAX_ROWS: Final = 500  # one call returns at most this many rows, and about MAX_BYTES bytes
-MAX_BYTES: Final = 16 * 2**20
+MAX_BYTES: Final = 4 * 2**20
 SLOW_S: Final = 1.0  # an append slower than this may have kept clients from renewing leases
 # An encoded entry has a time, which this backend ignores in favour of ``Row.at_ms``. So that field serves as a tag: it
 # is 1 in the marker and 0 in every batch, and all nodes can recognize the marker by its bytes.
@@ -151,6 +152,8 @@ class _NewEntry(NamedTuple):
     task_keys: Sequence[bytes] | None = None
     task_segments: Sequence[bytes | None] | None = None
     task_reasons: Sequence[str | None] | None = None
+    value_ids: Sequence[int] | None = None
+    new_values: Sequence[bytes] | None = None
 
 
 class LogConnection:
@@ -183,7 +186,7 @@ class LogConnection:
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5, $6)"
         self._read_sql = f"{select}.read($1, $2, $3, $4, $5)"
         self._append_sql = (
-            f"{select}.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)"
+            f"{select}.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)"
         )
 
     async def open(self) -> bool:
@@ -232,7 +235,7 @@ class LogConnection:
 
         If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
         nothing for a node that is too far behind. It also appends nothing if the inbox has tasks newer than
-        ``inbox_seen``; the last row is then the notice ``INBOX``.
+        ``inbox_seen``; the last row is then the notice ``INBOX``. A batch with values can also yield no rows at all.
 
         Raises:
             NotInLogError: the log does not have ``after``.
@@ -257,6 +260,8 @@ class LogConnection:
             new = new._replace(
                 task_keys=portion.keys, task_segments=portion.segments, task_reasons=portion.reasons
             )
+        if batch.values:
+            new = new._replace(value_ids=[*batch.values], new_values=[*batch.values.values()])
         began_s = time.monotonic()
         rows = await self._append(after, new)
         self._needs_marker = time.monotonic() - began_s > SLOW_S

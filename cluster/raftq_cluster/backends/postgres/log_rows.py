@@ -12,8 +12,10 @@ from raftq_cluster.backends.postgres.log_connection import (
     NEW_EPOCH,
     OPERATIONS,
     TASKS,
+    VALUES,
     Row,
 )
+from raftq_cluster.backends.postgres.values import replace_by_references
 from raftq_cluster.codec.entries import decode_segment
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.core import operations as op
@@ -30,6 +32,8 @@ def prepare_machine(machine: Machine, row: Row) -> None:
     machine.rules = row.format  # each log format has the rules with the same number
     if row.entry == AFTER_GAP or row.kind == NEW_EPOCH:
         machine.grace.interrupt()  # clients may have been unable to renew their leases
+    if row.kind == VALUES:
+        replace_by_references(machine, row.entry)
 
 
 def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
@@ -39,6 +43,8 @@ def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
         return seed, [decode_segment(segment) for segment in segments]
     if row.kind == TASKS:
         return row.log_index, [decode_tasks(row.entry)]
+    if row.kind == VALUES:
+        return row.log_index, []
     if row.kind == FORMAT:
         _log.info("an operator allowed a newer log format", format=row.format)
         return row.log_index, []

@@ -47,10 +47,11 @@ WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
     INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers, warnings,
-        max_stored_bytes)
-    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 FROM {no_wait}
+        max_stored_bytes, needed_index)
+    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11 FROM {no_wait}
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
-        workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at)
+        workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at,
+        needed_index = excluded.needed_index)
 SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers, m.warnings,
     m.max_stored_bytes,
     greatest(extract(epoch FROM clock_timestamp() - m.seen_at) * 1000, 0)::bigint,
@@ -114,6 +115,10 @@ class Reader(Protocol):
 
     def applied(self) -> int:
         """Return the index of the last applied entry."""
+        ...
+
+    def oldest_needed_index(self) -> int:
+        """Return the log index of the oldest state whose values the node may still read."""
         ...
 
     def insert_limits(self) -> InsertLimits:
@@ -233,6 +238,7 @@ class Peers:
             encode_workers(self.workers()),
             list(self.warnings()),
             self.max_stored_bytes,
+            self._reader.oldest_needed_index(),
         )
         sql = _UPDATE_MEMBERS.format(
             schema=database.schema, expiry_s=MEMBER_EXPIRY_S, no_wait=_NO_WAIT

@@ -5,17 +5,21 @@ names that node's last entry by id, so a node that has applied any part of the o
 it can read or append. That includes a node that did not raise and was frozen or disconnected meanwhile.
 """
 
-from collections.abc import Iterator, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 from uuid import uuid4
 
 from raftq_cluster.backends.api import Admission
 from raftq_cluster.backends.poison_entry import Entry, Recovery
 from raftq_cluster.backends.postgres import inbox, snapshots
-from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.connections import Database, Session, connect
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
+from raftq_cluster.backends.postgres.values import TableReader
+from raftq_cluster.backends.raft.values.loading import ValueLoader
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import NEWEST
@@ -70,6 +74,19 @@ async def replay(
             rows.append(rows[-1]._replace(log_index=last.log_index + 1, kind=TASKS, entry=tasks))
         if recovery.replay(machine, _entries(machine, rows)):
             return Replayed(machine, last)
+
+
+@asynccontextmanager
+async def value_loader(database: Database, machine: Machine) -> AsyncIterator[ValueLoader]:
+    """Yield the loader for the values of a replayed state."""
+    session = Session(lambda: connect(database))
+    reader = TableReader(
+        session, database.schema, lambda: machine, lambda: asyncio.sleep(0, result=True)
+    )
+    try:
+        yield ValueLoader(reader, on_omitted=lambda: None)
+    finally:
+        await reader.close()
 
 
 def _check_rows(rows: Sequence[Row], after: int) -> None:

@@ -21,6 +21,8 @@ from raftq_cluster.backends.postgres.log_connection import (
     UnusableLogError,
     connect,
 )
+from raftq_cluster.backends.postgres.values import row_id
+from raftq_cluster.backends.raft.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
@@ -36,8 +38,11 @@ _PARTS_PER_STATEMENT: Final = 8
 # A snapshot is due when replaying the log would take longer than this, and also three times as long as writing the last
 # snapshot took.
 REPLAY_S: Final = 2.0
-# It is also due when the log has grown by this much, and by twice the size of the stored values.
+# It is also due when the log has grown by this much, and by twice the size of a snapshot. And when this much, and half
+# of the table ``value``, is no longer used, because only a snapshot frees that.
 LOG_BYTES: Final = 64 * 2**20
+_RECORD_BYTES: Final = 100  # of a task in a snapshot, without its value
+IDS_PER_STATEMENT: Final = 10_000
 # How much of the log is kept before a snapshot at most, for nodes that lag a little.
 ENTRIES_KEPT: Final = 1_000
 BYTES_KEPT: Final = 32 * 2**20
@@ -54,6 +59,14 @@ _NEWEST: Final = "SELECT coalesce(max(index), 0) FROM {schema}.snapshot"
 _COMPACT_BEFORE: Final = (
     "SELECT {schema}.compact((SELECT max(index) FROM {schema}.snapshot) - $1, 1::bigint << 62)"
 )
+_VALUE_IDS: Final = (
+    "SELECT ARRAY(SELECT id FROM {schema}.value WHERE id > $1 AND index <= $2 ORDER BY id LIMIT $3)"
+)
+_MARK_UNUSED: Final = (
+    "INSERT INTO {schema}.unused_value SELECT unnest($1::bigint[]), $2 ON CONFLICT DO NOTHING"
+)
+_HAS_UNUSED: Final = "SELECT FROM {schema}.unused_value WHERE index <= $1 LIMIT 1"
+_POLL_S: Final = 0.25
 _LOCK: Final = "SELECT true FROM {schema}.lock WHERE name = 'snapshot' FOR UPDATE SKIP LOCKED"
 
 _log = structlog.get_logger(__name__)
@@ -84,7 +97,7 @@ async def load(database: Database, epoch: int) -> LoadedState:
                             f"the snapshot has format {log_format}, which is newer than this raftq: install a newer one"
                         )
                     restore.machine.rules = log_format
-                    restore.take(FORMATS[log_format].decode_chunk(records))
+                    restore.take(FORMATS[log_format].decode_local_chunk(records))
                     position = Position(index, id_)
                     await asyncio.sleep(0)
             freeze_large_state(len(restore.machine.tasks))
@@ -119,6 +132,8 @@ class SnapshotWriter:
         self._database = database
         self._replay_s = self._last_write_s = 0.0
         self._log_bytes = 0  # of the entries since the last snapshot
+        self._peak_stored_bytes = 0  # since the last snapshot
+        self._needed_index = 0  # a snapshot before this index still names many unused values
         self._latest_index = 0  # log index of the latest snapshot that this node knows
         self._is_requested = False
         self._task: asyncio.Task[None] | None = None
@@ -127,21 +142,22 @@ class SnapshotWriter:
         """Record that the snapshot at ``index`` was loaded, and reset the estimated replay time."""
         self._latest_index, self._replay_s, self._log_bytes = index, 0.0, 0
 
-    def note_applied(self, seconds: float, entry_bytes: int) -> None:
-        """Record the size of an entry, and how long it took to apply."""
+    def note_applied(self, seconds: float, entry_bytes: int, stored_bytes: int) -> None:
+        """Record the size of an entry, how long it took to apply, and ``Machine.stored_bytes`` before it."""
         self._replay_s += seconds
         self._log_bytes += entry_bytes
+        self._peak_stored_bytes = max(self._peak_stored_bytes, stored_bytes)
 
-    def start_if_due(self, machine: Machine, position: Position, epoch: int) -> None:
-        """Start writing a snapshot of the current state, if one is due."""
-        if self._task is None and (self._is_requested or self._is_due(machine)):
-            self._is_requested = False
-            self._replay_s, self._log_bytes = 0.0, 0
-            with gc_paused():
-                snapshot = machine.snapshot(RECORDS)
-                freeze_large_state(len(machine.tasks))
-            writing = self._write(snapshot, machine.rules, position, epoch)
-            self._task = asyncio.create_task(writing)
+    def start(self, machine: Machine, position: Position, epoch: int) -> None:
+        """Start writing a snapshot of the current state, which must be due."""
+        self._is_requested = False
+        if self._has_drained(machine):  # an earlier snapshot of another node is no substitute
+            self._needed_index = position.log_index
+        self._replay_s, self._log_bytes, self._peak_stored_bytes = 0.0, 0, machine.stored_bytes
+        with gc_paused():
+            snapshot = machine.snapshot(RECORDS)
+            freeze_large_state(len(machine.tasks))
+        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position, epoch))
 
     def request(self) -> None:
         """Make a snapshot due."""
@@ -153,12 +169,20 @@ class SnapshotWriter:
             await asyncio.wait([self._task])
         return self._latest_index
 
-    def _is_due(self, machine: Machine) -> bool:
-        is_slow_to_replay = self._replay_s > max(REPLAY_S, 3 * self._last_write_s)
-        return is_slow_to_replay or self._is_log_large(machine)
+    def is_due(self, machine: Machine) -> bool:
+        return self._task is None and (
+            self._is_requested
+            or self._replay_s > max(REPLAY_S, 3 * self._last_write_s)
+            or self._is_log_large(machine)
+            or self._has_drained(machine)
+        )
+
+    def _has_drained(self, machine: Machine) -> bool:
+        return self._peak_stored_bytes - machine.stored_bytes > max(LOG_BYTES, machine.stored_bytes)
 
     def _is_log_large(self, machine: Machine) -> bool:
-        return self._log_bytes > LOG_BYTES and self._log_bytes > 2 * machine.value_bytes
+        size_bytes = machine.value_bytes - machine.stored_bytes + _RECORD_BYTES * len(machine.tasks)
+        return self._log_bytes > max(LOG_BYTES, 2 * size_bytes)
 
     async def throttle(self, machine: Machine) -> None:
         """Wait for the running snapshot, at most ``THROTTLE_S``, if the log has outgrown it already.
@@ -211,7 +235,8 @@ class SnapshotWriter:
         if not await connection.fetchval(_LOCK.format(schema=schema)):
             return False
         newest = await connection.fetchval(_NEWEST.format(schema=schema))
-        if newest > self._latest_index:
+        # Never go back: the values that only an earlier snapshot names may be deleted.
+        if newest > min(position.log_index, max(self._latest_index, self._needed_index)):
             self._latest_index = newest
             return False
         # Fail if the log no longer has this entry. Otherwise the snapshot would bring back commits that a failover has
@@ -220,26 +245,40 @@ class SnapshotWriter:
         return True
 
 
-async def delete_log_before(database: Database, epoch: int, index: int) -> None:
-    """Delete all entries before ``index``, which the snapshot must cover. Raises as :func:`load` does."""
+async def purge_before(database: Database, epoch: int, index: int) -> None:
+    """Delete all entries before ``index``, which the snapshot must cover, and wait until its unused values are gone.
+
+    Raises as :func:`load` does.
+    """
     with closing(await connect(database, epoch)) as connection:
         sql = _COMPACT_BEFORE.format(schema=database.schema)
         while await connection.fetchval(sql, index):
             pass
+        newest = await connection.fetchval(_NEWEST.format(schema=database.schema))
+        sql = _HAS_UNUSED.format(schema=database.schema)
+        while await connection.fetch(sql, newest):  # noqa: ASYNC110 - any node may delete them
+            await asyncio.sleep(_POLL_S)
 
 
 async def store(
     connection: Connection, schema: str, snapshot: Snapshot, log_format: int, position: Position
 ) -> None:
-    """Replace the snapshot. The caller has begun a transaction, and holds the snapshot lock."""
+    """Replace the snapshot, and mark the values that it does not use. The caller's transaction has the snapshot lock."""
     count = await connection.fetchval(f"SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot")  # noqa: S608 - validated name
     for first in range(0, count, _PARTS_PER_STATEMENT):
         await connection.fetch(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)
-    encode = FORMATS[log_format].encode_chunk
+    encode = FORMATS[log_format].encode_local_chunk
     sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
-    parts = (data for records in snapshot for data in _encode_parts(records, encode))
-    for part, data in enumerate(parts):
-        await connection.fetch(sql, position.log_index, part, position.id, log_format, data)
+    part, used = 0, set[int]()
+    for records in snapshot:
+        used.update([row_id(stored) for _, stored in references.in_records(records)])
+        for data in _encode_parts(records, encode):
+            await connection.fetch(sql, position.log_index, part, position.id, log_format, data)
+            part += 1
+    sql, ids = _VALUE_IDS.format(schema=schema), [-1]
+    while ids := await connection.fetchval(sql, ids[-1], position.log_index, IDS_PER_STATEMENT):
+        if unused := [id_ for id_ in ids if id_ not in used]:
+            await connection.fetch(_MARK_UNUSED.format(schema=schema), unused, position.log_index)
 
 
 def _encode_parts(

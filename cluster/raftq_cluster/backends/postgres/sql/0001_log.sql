@@ -29,7 +29,8 @@ CREATE TABLE raftq.log (
     server text NOT NULL,               -- see the function "server"
     epoch bigint NOT NULL,              -- increases whenever "server" changes
     kind smallint NOT NULL,             -- what "entry" is: 0 operations of a node, 1 tasks from the inbox,
-                                        -- 2 nothing: a new epoch, 4 nothing: "format" was raised
+                                        -- 2 nothing: a new epoch, 4 nothing: "format" was raised,
+                                        -- 6 the tasks and chunks whose values have moved to the table "value"
     format smallint NOT NULL,           -- the log format of "entry"
     is_import boolean NOT NULL,         -- "entry" has a step of an import
     id uuid NOT NULL,                   -- random
@@ -46,6 +47,34 @@ CREATE TABLE raftq.snapshot (
     records bytea NOT NULL,
     PRIMARY KEY (index, part)
 );
+
+-- Large values of tasks, and chunks of their journals, inboxes and streams. Rows never change.
+CREATE TABLE raftq.value (
+    id bigint NOT NULL,                 -- random, so a lost commit's id is not used again
+    index bigint NOT NULL,              -- of the entry that has added the row
+    value bytea NOT NULL,
+    PRIMARY KEY (id) INCLUDE (index)
+);
+ALTER TABLE raftq.value ALTER value SET STORAGE EXTERNAL;
+
+-- The values that no state from a log index on refers to.
+CREATE TABLE raftq.unused_value (id bigint PRIMARY KEY, index bigint NOT NULL);
+CREATE INDEX ON raftq.unused_value (index);
+
+-- What the nodes publish for the view "queues". Each write replaces the version.
+CREATE TABLE raftq.queue_stats (
+    name text PRIMARY KEY,
+    tasks bigint, ready bigint, claimed bigint, delayed bigint, blocked bigint, retrying bigint, suspended bigint,
+    paused boolean, oldest_ready_at bigint, updated_at timestamptz
+) WITH (fillfactor = 50);
+CREATE TABLE raftq.queue_stats_version (
+    version uuid NOT NULL, updated_at timestamptz NOT NULL, is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only));
+INSERT INTO raftq.queue_stats_version VALUES (gen_random_uuid(), 'epoch');
+
+CREATE VIEW raftq.queues AS
+    SELECT name, tasks, ready, claimed, delayed, blocked, retrying, suspended, paused,
+        to_timestamp(oldest_ready_at / 1000.0) AS oldest_ready_at, updated_at
+    FROM raftq.queue_stats;
 
 -- Tasks that applications have inserted in their own transactions. A row is deleted by the transaction that logs it.
 CREATE TABLE raftq.inbox (
@@ -90,6 +119,7 @@ CREATE UNLOGGED TABLE raftq.member (
     workers bytea NOT NULL,             -- its workers, as MessagePack
     warnings text[] NOT NULL,           -- its problems, which the other nodes report too
     max_stored_bytes bigint NOT NULL,   -- its limit, which applies on the other nodes too
+    needed_index bigint NOT NULL,       -- of the oldest state whose values it may still read
     seen_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);
@@ -149,7 +179,7 @@ BEGIN
     RAISE EXCEPTION 'the log does not have entry %', after USING ERRCODE = 'RQ003';
 END $$;
 
--- The next entries: up to 500, and about 16 MiB.
+-- The next entries: up to 500, and about 4 MiB.
 CREATE FUNCTION raftq.entries(after bigint)
 RETURNS TABLE (index bigint, id uuid, at bigint, epoch bigint, kind smallint, format smallint, entry bytea)
 LANGUAGE sql STABLE AS $$
@@ -157,7 +187,7 @@ LANGUAGE sql STABLE AS $$
     FROM (
         SELECT n.*, sum(octet_length(n.entry)) OVER (ORDER BY n.index) - octet_length(n.entry) AS bytes_before
         FROM raftq.log n WHERE n.index > after ORDER BY n.index LIMIT 500) l
-    WHERE l.bytes_before < 16777216 ORDER BY l.index
+    WHERE l.bytes_before < 4194304 ORDER BY l.index
 $$;
 
 -- Takes the lock that orders the entries, until the end of the transaction. A row lock writes WAL, so the commit waits
@@ -245,11 +275,11 @@ BEGIN
         FROM (SELECT) one LEFT JOIN raftq.inbox i ON i.key = ANY (v_keys[:v_count]) ORDER BY i.key;
 END $$;
 
--- Takes the table lock that "take" needs, and returns whether it could. CREATE INDEX, for example, prevents that. The
+-- Takes the lock for writing to a table, and returns whether it could. CREATE INDEX, for example, prevents that. The
 -- timeout is long enough for autovacuum to give up its lock.
-CREATE FUNCTION raftq.try_lock_inbox() RETURNS boolean LANGUAGE plpgsql VOLATILE SET lock_timeout = '500ms' AS $$
+CREATE FUNCTION raftq.try_lock(relation regclass) RETURNS boolean LANGUAGE plpgsql VOLATILE SET lock_timeout = '500ms' AS $$
 BEGIN
-    LOCK TABLE raftq.inbox IN ROW EXCLUSIVE MODE;
+    EXECUTE format('LOCK TABLE %s IN ROW EXCLUSIVE MODE', relation);
     RETURN true;
 EXCEPTION WHEN lock_not_available THEN
     RETURN false;
@@ -338,7 +368,8 @@ END $$;
 CREATE FUNCTION raftq.append(
     after bigint, after_id uuid, seen_epoch bigint, is_same_server boolean, reads_format integer, test_ms bigint,
     new_id uuid, new_entry bytea, is_import boolean,
-    inbox_seen text, task_keys bytea[], task_segments bytea[], task_reasons text[]  -- see "take"
+    inbox_seen text, task_keys bytea[], task_segments bytea[], task_reasons text[],  -- see "take"
+    value_ids bigint[], new_values bytea[]  -- the rows for an entry of kind 6
 )
 RETURNS TABLE (index bigint, id uuid, at bigint, epoch bigint, kind smallint, format smallint, entry bytea)
 LANGUAGE plpgsql VOLATILE
@@ -354,8 +385,11 @@ BEGIN
         RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 3::smallint, 0::smallint, ''::bytea;
         RETURN;
     END IF;
-    IF task_keys IS NOT NULL AND NOT raftq.try_lock_inbox() THEN
+    IF task_keys IS NOT NULL AND NOT raftq.try_lock('raftq.inbox') THEN
         task_keys := NULL;
+    END IF;
+    IF value_ids IS NOT NULL AND NOT raftq.try_lock('raftq.value') THEN
+        RETURN;
     END IF;
     PERFORM raftq.lock_log();
     SELECT l.index, l.id, l.server, l.epoch, l.format INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
@@ -365,9 +399,11 @@ BEGIN
     IF (last.index, last.id) IS DISTINCT FROM (after, after_id) THEN
         PERFORM raftq.check_node(after, after_id);
         -- Append nothing if the node is far behind, because it must not read much while it holds the lock; if the log
-        -- has the entry; or if the node brings tasks and does not know of an import, which would refuse them.
+        -- has the entry; if the node brings tasks and does not know of an import, which would refuse them; or if it
+        -- brings values that another node has probably just stored.
         IF last.index > after + 500 OR EXISTS (
-            SELECT FROM raftq.log l WHERE l.index > after AND (l.id = new_id OR (l.is_import AND task_keys IS NOT NULL))
+            SELECT FROM raftq.log l WHERE l.index > after
+                AND (l.id = new_id OR (l.is_import AND task_keys IS NOT NULL) OR (l.kind = 6 AND value_ids IS NOT NULL))
         ) THEN
             RETURN QUERY SELECT * FROM raftq.entries(after);
             RETURN;
@@ -399,8 +435,12 @@ BEGIN
         INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 1, last.format, false, gen_random_uuid(), v_tasks);
     END IF;
     last.index := last.index + 1;
-    INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 0, last.format, append.is_import, new_id, new_entry);
-    IF last.index = after + 1 THEN
+    INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch,
+        CASE WHEN value_ids IS NULL THEN 0 ELSE 6 END, last.format, append.is_import, new_id, new_entry);
+    IF value_ids IS NOT NULL THEN
+        INSERT INTO raftq.value SELECT unnest(value_ids), last.index, unnest(new_values);
+    END IF;
+    IF last.index = after + 1 AND value_ids IS NULL THEN
         RETURN QUERY SELECT last.index, new_id, v_now_ms, last.epoch, 0::smallint, last.format, ''::bytea;
     ELSE
         RETURN QUERY SELECT * FROM raftq.entries(after);
@@ -434,6 +474,53 @@ BEGIN
     WHERE n.bytes_before < 33554432;
     DELETE FROM raftq.log l WHERE l.index <= v_last_deleted;
     RETURN FOUND;
+END $$;
+
+CREATE FUNCTION raftq.read_values(ids bigint[]) RETURNS TABLE (id bigint, value bytea)
+LANGUAGE sql STABLE SET enable_seqscan = off SET jit = off AS $$
+    SELECT v.id, v.value FROM raftq.value v WHERE v.id = ANY (ids)
+$$;
+
+-- Deletes unused values that no running node needs, up to 1,000 and about 32 MiB, and returns whether there were any.
+CREATE FUNCTION raftq.delete_values() RETURNS boolean
+LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET jit = off SET lock_timeout = '500ms' AS $$
+DECLARE
+    v_ids bigint[] := ARRAY(
+        SELECT u.id FROM raftq.unused_value u WHERE u.index <= (SELECT min(m.needed_index) FROM raftq.member m)
+        ORDER BY u.index LIMIT 1000 FOR UPDATE SKIP LOCKED);
+BEGIN
+    SET LOCAL synchronous_commit = off;
+    v_ids := ARRAY(
+        SELECT n.id FROM (
+            SELECT u.id, sum((SELECT octet_length(v.value) FROM raftq.value v WHERE v.id = u.id))
+                OVER (ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS bytes_before
+            FROM unnest(v_ids) AS u (id)) n
+        WHERE coalesce(n.bytes_before, 0) < 33554432);
+    DELETE FROM raftq.value v WHERE v.id = ANY (v_ids);
+    DELETE FROM raftq.unused_value u WHERE u.id = ANY (v_ids);
+    RETURN FOUND;
+END $$;
+
+-- Replaces rows of "queue_stats", and deletes those that are given only by name. Returns the new version, or does
+-- nothing and returns NULL if the version is not "old_version".
+CREATE FUNCTION raftq.publish_queues(old_version uuid, changed json) RETURNS uuid
+LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET jit = off AS $$
+DECLARE
+    v_version uuid;
+    v_rows raftq.queue_stats[] := ARRAY(SELECT json_populate_recordset(NULL::raftq.queue_stats, changed));
+BEGIN
+    SET LOCAL synchronous_commit = off;
+    UPDATE raftq.queue_stats_version SET version = gen_random_uuid(), updated_at = now()
+        WHERE version = old_version RETURNING version INTO v_version;
+    IF FOUND THEN
+        DELETE FROM raftq.queue_stats WHERE name = ANY (ARRAY(SELECT name FROM unnest(v_rows) WHERE tasks IS NULL));
+        INSERT INTO raftq.queue_stats
+            SELECT name, tasks, ready, claimed, delayed, blocked, retrying, suspended, paused, oldest_ready_at, now()
+            FROM unnest(v_rows) WHERE tasks IS NOT NULL
+        ON CONFLICT (name) DO UPDATE SET (name, tasks, ready, claimed, delayed, blocked, retrying, suspended, paused,
+            oldest_ready_at, updated_at) = ROW(excluded.*);
+    END IF;
+    RETURN v_version;
 END $$;
 
 -- Raises an error unless a name has the form that the API requires. NULL passes.

@@ -19,7 +19,7 @@ from raftq_cluster.backends.api import (
     TaskPage,
 )
 from raftq_cluster.backends.raft.values import references
-from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
+from raftq_cluster.backends.raft.values.reader import Loaded, ValueSource
 from raftq_cluster.backends.raft.values.references import Reference
 from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.core import outcomes as out
@@ -40,9 +40,8 @@ _WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 class ValueLoader:
     """Loads values through ``reader``. ``on_omitted`` is called before a sink gets a claim that lacks a task."""
 
-    def __init__(self, reader: ValueReader, on_omitted: Callable[[], None]) -> None:
+    def __init__(self, reader: ValueSource, on_omitted: Callable[[], None]) -> None:
         self._reader = reader
-        self._inventory = reader.inventory
         self._on_omitted = on_omitted
         self._late_sinks: dict[asyncio.Task[None], None] = {}
 
@@ -50,7 +49,7 @@ class ValueLoader:
 
     def call_sink(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
         """Call a sink with loaded outcomes: at once if the page cache has their values, otherwise after the read."""
-        if self._inventory.has_files and references.in_result(outcomes):
+        if self._reader.has_references() and references.in_result(outcomes):
             outcomes = [
                 references.replace_in_result(outcome, references.omit)
                 if type(outcome) in _WITHOUT_VALUES
@@ -78,9 +77,22 @@ class ValueLoader:
     ) -> None:
         loaded |= await self._reader.read(missing)
         if any(stored not in loaded for _, stored in missing):
-            outcomes = [_without_unreadable(outcome, loaded) for outcome in outcomes]
+            outcomes = [self._without_unreadable(outcome, loaded) for outcome in outcomes]
             self._on_omitted()
         call_sink(sink, index, references.replace_in_result(outcomes, loaded.__getitem__))
+
+    def _without_unreadable(self, outcome: Outcome, loaded: Loaded) -> Outcome:
+        """Leave a task out of a claim only if a retry could not deliver it either."""
+        reader = self._reader
+        missing = [one for one in references.in_result(outcome) if one[1] not in loaded]
+        if isinstance(outcome, out.Claimed):
+            outcome = type(outcome)(
+                tuple(row for row in outcome.tasks if _is_readable(row, loaded))
+            )
+            missing = [
+                it for it in missing if reader.is_current(*it) and not reader.is_damaged(*it)
+            ]
+        return out.NotDone(UNKNOWN, _unreadable(missing[0][0])) if missing else outcome
 
     async def wait_for_sinks(self) -> None:
         """Wait until the sinks of all entries that are applied by now have been called."""
@@ -96,9 +108,9 @@ class ValueLoader:
             BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
         """
         # A listing collects its rows from the changing state.
-        with self._inventory.held(includes_future=True):
+        with self._reader.held(includes_future=True):
             result = await answer
-            wanted = references.in_result(result) if self._inventory.has_files else []
+            wanted = references.in_result(result) if self._reader.has_references() else []
             query = request.query if isinstance(request, TaskPage) else request
             if isinstance(query, Tasks):
                 wanted = [one for one in wanted if len(one[1]) <= query.max_value_bytes]
@@ -138,7 +150,7 @@ class ValueLoader:
         Raises:
             BackendError: ``value_damaged``; ``unavailable``.
         """
-        with self._inventory.held():
+        with self._reader.held():
             waiting: list[Record] = []
             size_bytes = 0
             for batch in batches:
@@ -159,7 +171,7 @@ class ValueLoader:
 
         If a value cannot be read, ``digest.result`` stays "". Return whether this node has damaged values.
         """
-        with self._inventory.held():
+        with self._reader.held():
             is_intact = True
             while is_wanted() and (next(digest, True) is None or digest.unloaded):
                 try:
@@ -185,7 +197,7 @@ class ValueLoader:
             if self._reader.is_damaged(id_, stored):
                 detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
-        if missing:  # the task has changed since, or the process has no file descriptor
+        if missing:  # the task has changed since, or there is no file descriptor or database
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
         return loaded
 
@@ -195,13 +207,4 @@ def _is_readable(row: ValueRow, loaded: Loaded) -> bool:
 
 
 def _unreadable(id_: str) -> str:
-    return f"{describe_value(id_)} cannot be read from this node's disk or from another node"
-
-
-def _without_unreadable(outcome: Outcome, loaded: Loaded) -> Outcome:
-    if isinstance(outcome, out.Claimed):
-        return type(outcome)(tuple(row for row in outcome.tasks if _is_readable(row, loaded)))
-    for id_, stored in references.in_result(outcome):
-        if stored not in loaded:
-            return out.NotDone(UNKNOWN, _unreadable(id_))
-    return outcome
+    return f"{describe_value(id_)} cannot be read by this node now"

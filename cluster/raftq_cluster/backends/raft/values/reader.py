@@ -7,7 +7,9 @@ listed in ``damaged`` and requested again every ``RETRY_TICKS``, until it is rep
 
 import asyncio
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -39,7 +41,56 @@ async def _no_peers(_references: Sequence[Reference]) -> Loaded:
     return {}
 
 
-class ValueReader:
+class ValueSource(ABC):
+    """Where a ``ValueLoader`` reads the values of the state that ``machine`` returns: in files, or in PostgreSQL."""
+
+    def __init__(self, machine: Callable[[], Machine]) -> None:
+        self._machine = machine
+        self.damaged: dict[str, Stored] = {}
+        """The values that are damaged and not repaired, by the id of their task or chunk."""
+
+    @abstractmethod
+    def has_references(self) -> bool:
+        """Return False only if no outcome or result can contain a reference."""
+
+    @abstractmethod
+    def held(self, *, includes_future: bool = False) -> AbstractContextManager[None]:
+        """Keep the values that are in use now readable, and with ``includes_future`` later ones too."""
+
+    @abstractmethod
+    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Run ``work`` as a task that ``close`` waits for. The values that are in use now stay until it ends."""
+
+    @abstractmethod
+    async def read(self, references: Sequence[Reference]) -> Loaded:
+        """Return all values that can be read."""
+
+    def read_cached(self, _references: Sequence[Reference], /) -> Loaded:
+        """Return those values that are available without waiting."""
+        return {}
+
+    def is_current(self, id_: str, stored: Stored) -> bool:
+        """Return whether a task or chunk still exists and has this reference."""
+        holder = self._machine().holder(id_)
+        value = None if holder is None else holder.value
+        return isinstance(value, Stored) and value.packed == stored.packed
+
+    def is_damaged(self, id_: str, stored: Stored) -> bool:
+        """Return whether a value that ``read`` has not returned is damaged, and its task still has it."""
+        is_listed = id_ in self.damaged or len(self.damaged) >= MAX_DAMAGED
+        return is_listed and self.is_current(id_, stored)
+
+    def _note_damaged(self, id_: str, stored: Stored, error: object) -> None:
+        is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
+        if is_new and self.is_current(id_, stored):
+            self.damaged[id_] = stored
+            _log.error("%s cannot be read: %s", describe_value(id_), error)
+
+    def forget_unused(self) -> None:
+        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}
+
+
+class ValueReader(ValueSource):
     """Reads the values of the state that ``machine`` returns. ``fetch`` gets values from other members."""
 
     def __init__(
@@ -49,21 +100,24 @@ class ValueReader:
         in_thread: InThread,
         fetch: Fetch = _no_peers,
     ) -> None:
+        super().__init__(machine)
         self.inventory = store.inventory
         self._files = store.values
-        self._machine = machine
         self._in_thread = in_thread
         self._fetch = fetch
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._ticks = 0
         self._is_retrying = False
         self._is_closed = False
-        self.damaged: dict[str, Stored] = {}
-        """The values that are damaged and not repaired, by the id of their task or chunk."""
         self.repaired = 0  # values that were repaired since the start
 
+    def has_references(self) -> bool:
+        return self.inventory.has_files
+
+    def held(self, *, includes_future: bool = False) -> AbstractContextManager[None]:
+        return self.inventory.held(includes_future=includes_future)
+
     def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run ``work`` as a task that ``close`` waits for. The files that are in use now stay until it ends."""
         hold, task = self.inventory.take_hold(), asyncio.create_task(work, name="raft value read")
         self._tasks[task] = None
 
@@ -82,7 +136,6 @@ class ValueReader:
         self._files.close()
 
     def read_cached(self, references: Sequence[Reference]) -> Loaded:
-        """Return those values that are available without waiting."""
         loaded: Loaded = {}
         left_bytes = MAX_CACHED_BYTES
         for _, stored in references:
@@ -135,23 +188,6 @@ class ValueReader:
                 return results
         return []
 
-    def is_current(self, id_: str, stored: Stored) -> bool:
-        """Return whether a task or chunk still exists and has this reference."""
-        holder = self._machine().holder(id_)
-        value = None if holder is None else holder.value
-        return isinstance(value, Stored) and value.packed == stored.packed
-
-    def is_damaged(self, id_: str, stored: Stored) -> bool:
-        """Return whether a value that ``read`` has not returned is damaged, and its task still has it."""
-        is_listed = id_ in self.damaged or len(self.damaged) >= MAX_DAMAGED
-        return is_listed and self.is_current(id_, stored)
-
-    def _note_damaged(self, id_: str, stored: Stored, error: StorageError) -> None:
-        is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
-        if is_new and self.is_current(id_, stored):
-            self.damaged[id_] = stored
-            _log.error("%s cannot be read: %s", describe_value(id_), error)
-
     async def _repair(self, broken: Sequence[Reference]) -> Loaded:
         fetched = await self._fetch(broken)
         intact = {stored: value for stored, value in fetched.items() if is_value_of(stored, value)}
@@ -172,20 +208,17 @@ class ValueReader:
     def tick(self) -> None:
         """Forget damaged values that no task has any more, and retry some others. Called once a second."""
         self._ticks += 1
-        self._forget_unused()
+        self.forget_unused()
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
             self._is_retrying = True
             self.spawn(self._retry())
-
-    def _forget_unused(self) -> None:
-        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}
 
     async def _retry(self) -> None:
         """Read damaged values again, for as long as that succeeds."""
         try:
             while references := list(islice(self.damaged.items(), MAX_RETRIED)):
                 await self.read(references)
-                self._forget_unused()  # their files may be deleted by now
+                self.forget_unused()  # their files may be deleted by now
                 failed = [id_ for id_, _ in references if id_ in self.damaged]
                 for id_ in failed:  # to the end, so that the others get their turn
                     self.damaged[id_] = self.damaged.pop(id_)

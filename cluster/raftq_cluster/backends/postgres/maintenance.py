@@ -1,0 +1,109 @@
+"""Keep the view ``queues`` up to date, and delete the values that no node needs any more. Every node does both.
+
+A node compares its queues with its copy of the table ``queue_stats``, and writes only the differences. Each write
+replaces the table's version, and fails if that has changed. The node reads the version before it reads its queues, so
+rows never go back in time. It leaves the work to a node that has written lately.
+"""
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from operator import attrgetter
+from typing import Any, Final
+from uuid import UUID
+
+import structlog
+from msgspec import json
+
+from raftq_cluster.backends.api import BackendError, ReadRequest, ReadResult
+from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
+from raftq_cluster.backends.postgres.driver import Connection
+from raftq_cluster.config import StartError
+from raftq_cluster.core.outcomes import QueueStats
+from raftq_cluster.core.queries import Queues, Time
+
+INTERVAL_S: Final = 1.0
+QUEUES_PER_S: Final = 20_000  # with more queues the interval grows, which limits the CPU time
+ROWS_PER_STATEMENT: Final = 2_000
+_COLUMNS: Final = (
+    "name", "tasks", "ready", "claimed", "delayed", "blocked", "retrying", "suspended", "paused", "oldest_ready_at",
+)  # fmt: skip
+_VERSION: Final = """
+SELECT version, abs(extract(epoch FROM now() - updated_at)) < $1 FROM {schema}.queue_stats_version
+"""
+_ROWS: Final = "SELECT {columns} FROM {schema}.queue_stats WHERE name > $1 ORDER BY name LIMIT $2"
+_row_of: Final = attrgetter(*_COLUMNS)
+_log = structlog.get_logger(__name__)
+
+
+class Maintenance:
+    """The periodic work of one node, over a connection of its own. ``read`` is ``Backend.read``."""
+
+    def __init__(
+        self, session: Session, schema: str, read: Callable[[ReadRequest], Awaitable[ReadResult]]
+    ) -> None:
+        self.session = session
+        self._schema = schema
+        self._read = read
+        self._rows: dict[str, tuple[Any, ...]] = {}  # the table at ``_version``, by queue
+        self._version: UUID | None = None
+        # A log index, and the version of the table that shows its queues.
+        self._compared: tuple[int, UUID | None] = (0, None)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        with closing(self.session):
+            async with asyncio.TaskGroup() as group:
+                for step in (self.publish, self.delete_values):
+                    group.create_task(self._repeat(step))
+
+    async def _repeat(self, step: Callable[[Connection], Awaitable[bool]]) -> None:
+        """Call a step at intervals, and at once while it returns that it has more to do."""
+        has_more, last_failure = False, ""
+        while True:
+            await asyncio.sleep(0 if has_more else self._interval_s())
+            try:
+                async with self.session.use() as connection:
+                    has_more, last_failure = await step(connection), ""
+            except (*FAILURES, StartError, BackendError) as error:
+                has_more, reason = False, error_message(error)
+                if reason != last_failure and not isinstance(error, BackendError):
+                    _log.warning("a database query failed", reason=(last_failure := reason))
+
+    def _interval_s(self) -> float:
+        return max(INTERVAL_S, len(self._rows) / QUEUES_PER_S)
+
+    async def delete_values(self, connection: Connection) -> bool:
+        return bool(await connection.fetchval(f"SELECT {self._schema}.delete_values()"))
+
+    async def publish(self, connection: Connection) -> bool:
+        sql = _VERSION.format(schema=self._schema)
+        ((version, is_recent),) = await connection.fetch(sql, 2 * self._interval_s())
+        if version != self._version:
+            if is_recent:
+                return False
+            self._rows, self._version = await self._load(connection), version
+        index = (await self._read(Time())).index
+        if (index, version) != self._compared:
+            await self._write(connection, (await self._read(Queues((), (), sys.maxsize))).value)
+            self._compared = (index, self._version)
+        return False
+
+    async def _load(self, connection: Connection) -> dict[str, tuple[Any, ...]]:
+        sql = _ROWS.format(schema=self._schema, columns=", ".join(_COLUMNS))
+        rows: dict[str, tuple[Any, ...]] = {}
+        while page := await connection.fetch(sql, next(reversed(rows), ""), ROWS_PER_STATEMENT):
+            rows |= {row[0]: row for row in page}
+        return rows
+
+    async def _write(self, connection: Connection, queues: list[QueueStats]) -> None:
+        rows = {queue.name: _row_of(queue) for queue in queues}
+        changed = [row for name, row in rows.items() if row != self._rows.get(name)]
+        changed += [(name,) for name in self._rows if name not in rows]
+        sql, version = f"SELECT {self._schema}.publish_queues($1, $2)", self._version
+        for first in range(0, len(changed), ROWS_PER_STATEMENT):
+            page = changed[first : first + ROWS_PER_STATEMENT]
+            objects = [dict(zip(_COLUMNS, row, strict=False)) for row in page]
+            version = await connection.fetchval(sql, version, json.encode(objects).decode())
+        self._rows, self._version = rows, version

@@ -1,0 +1,190 @@
+"""Move large values from memory into the table ``value``, and read them. DESIGN.md explains why that is safe.
+
+A reference is the ``Stored`` of the Raft backend, with the id of a row in the place of file and offset.
+"""
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+import structlog
+from msgspec import msgpack
+
+from raftq_cluster.backends.postgres.batches import Batch
+from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
+from raftq_cluster.backends.raft.storage.value_files import is_value_of
+from raftq_cluster.backends.raft.values.reader import Loaded, ValueSource
+from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.config import StartError
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.offered_values import Holder
+
+# A statement writes or reads values until it reaches one of these limits.
+MAX_BYTES: Final = 2 * 2**20
+MAX_VALUES: Final = 2_000
+READ_TIMEOUT_S: Final = 4.0  # for each statement of a read, with its retries
+_RETRY_DELAY_S: Final = 0.1
+
+T = TypeVar("T")
+_log = structlog.get_logger(__name__)
+
+
+def row_id(stored: Stored) -> int:
+    """Return the id of the row that a reference names."""
+    return stored.packed >> 64
+
+
+def drop_stale_offers(machine: Machine, young_bytes: int) -> None:
+    """Free the offered values before the newest ``young_bytes``, up to the first that a task or chunk still has."""
+    while machine.offered.size_bytes > young_bytes:
+        if machine.has_value(*(offer := machine.offered.take_oldest())):
+            machine.offered.put_back([offer])
+            return
+
+
+def oldest_values(machine: Machine, young_bytes: int) -> Batch | None:
+    """Return a ``VALUES`` entry for values before the newest ``young_bytes``, or None if there are none."""
+    offered, taken, size_bytes = machine.offered, list[tuple[Holder, bytes]](), 0
+    while offered.size_bytes > young_bytes and size_bytes < MAX_BYTES and len(taken) < MAX_VALUES:
+        if machine.has_value(*(offer := offered.take_oldest())):
+            taken.append(offer)
+            size_bytes += len(offer[1])
+    if not taken:
+        return None
+    offered.put_back(taken)  # the entry may never be logged
+    batch, first_id = Batch([], [], 0), secrets.randbits(62)
+    batch.values = {id_: value for id_, (_, value) in enumerate(taken, first_id)}
+    holders = [(holder.id, sha256(value).digest()) for holder, value in taken]
+    batch.entry = msgpack.encode((first_id, holders))
+    return batch
+
+
+def replace_by_references(machine: Machine, entry: bytes) -> None:
+    """Apply a ``VALUES`` entry. A value that an earlier entry of another node has changed stays in memory."""
+    first_id, holders = msgpack.decode(entry)
+    for id_, (holder_id, digest) in enumerate(holders, first_id):
+        holder = machine.holder(holder_id)
+        if holder and type(value := holder.value) is bytes and sha256(value).digest() == digest:
+            stored = Stored.at(id_ >> 32, id_ % 2**32, crc32(value), len(value))
+            machine.swap_value(holder, value, stored)
+
+
+class TableReader(ValueSource):
+    """Reads the table ``value``. Concurrent reads share statements.
+
+    ``refresh`` applies all entries that are in the log now, and returns whether it could.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        schema: str,
+        machine: Callable[[], Machine],
+        refresh: Callable[[], Awaitable[bool]],
+    ) -> None:
+        super().__init__(machine)
+        self.session = session
+        self._sql = f"SELECT * FROM {schema}.read_values($1)"  # noqa: S608 - validated name
+        self._refresh = refresh
+        self._requests: deque[tuple[list[Stored], asyncio.Future[dict[int, bytes]]]] = deque()
+        self._fetching: asyncio.Task[None] | None = None
+        self._holds: dict[object, int] = {}  # the oldest state whose values each holder may read
+        self.is_used = False  # set once a state has had a reference
+
+    def has_references(self) -> bool:
+        return self.is_used
+
+    def oldest_needed_index(self) -> int:
+        """Return the log index of the oldest state whose values this node may still read."""
+        return min(self._holds.values(), default=self._machine().index)
+
+    @contextmanager
+    def held(self, *, includes_future: bool = False) -> Iterator[None]:
+        del includes_future  # every hold does
+        self._holds[hold := object()] = self._machine().index
+        try:
+            yield
+        finally:
+            del self._holds[hold]
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(work)
+        self._holds[task] = self._machine().index - 1  # the last entry may have deleted its tasks
+        task.add_done_callback(self._holds.pop)
+        return task
+
+    async def close(self) -> None:
+        """Wait for the spawned reads, and close the connection."""
+        if spawned := [hold for hold in self._holds if isinstance(hold, asyncio.Task)]:
+            await asyncio.wait(spawned)
+        if self._fetching is not None:
+            self._fetching.cancel()
+            await asyncio.wait([self._fetching])
+        self.session.close()
+
+    async def read(self, references: Sequence[Reference]) -> Loaded:
+        loaded: Loaded = {}
+        with suppress(TimeoutError):
+            for portion in _portions(references):
+                rows = await asyncio.wait_for(self._request(portion), READ_TIMEOUT_S)
+                for stored in portion:
+                    if is_value_of(stored, value := rows.get(row_id(stored), b"")):
+                        loaded[stored] = value
+            # A node that lags, or has applied lost commits, can have references to rows that are rightly gone.
+            if all(stored in loaded for _, stored in references) or await self._refresh():
+                self._update_damaged(references, loaded)
+        return loaded
+
+    def _request(self, portion: list[Stored]) -> asyncio.Future[dict[int, bytes]]:
+        rows: asyncio.Future[dict[int, bytes]] = asyncio.get_running_loop().create_future()
+        self._requests.append((portion, rows))
+        if self._fetching is None or self._fetching.done():
+            self._fetching = asyncio.create_task(self._fetch_requests())
+        return rows
+
+    async def _fetch_requests(self) -> None:
+        last_failure = ""
+        while self._requests:
+            taken, ids, size_bytes = [], list[int](), 0
+            while self._requests and size_bytes < MAX_BYTES and len(ids) < MAX_VALUES:
+                portion, future = request = self._requests.popleft()
+                if not future.done():
+                    taken.append(request)
+                    ids += map(row_id, portion)
+                    size_bytes += sum(map(len, portion))
+            try:
+                async with self.session.use() as connection:
+                    rows = dict(await connection.fetch(self._sql, ids))
+            except (*FAILURES, StartError) as error:
+                if error_message(error) != last_failure:
+                    last_failure = error_message(error)
+                    _log.warning("values cannot be read", reason=last_failure)
+                self._requests.extendleft(reversed(taken))
+                await asyncio.sleep(_RETRY_DELAY_S)
+                continue
+            for _, future in taken:
+                if not future.done():
+                    future.set_result(rows)
+
+    def _update_damaged(self, references: Sequence[Reference], loaded: Loaded) -> None:
+        for id_, stored in references:
+            if stored in loaded:
+                self.damaged.pop(id_, None)
+            else:
+                self._note_damaged(id_, stored, f"row {row_id(stored)} is missing or was changed")
+
+
+def _portions(references: Sequence[Reference]) -> Iterator[list[Stored]]:
+    portion, size_bytes = [], 0
+    for number, (_, stored) in enumerate(references, 1):
+        portion.append(stored)
+        size_bytes += len(stored)
+        if size_bytes >= MAX_BYTES or len(portion) >= MAX_VALUES or number == len(references):
+            yield portion
+            portion, size_bytes = [], 0
