@@ -111,6 +111,9 @@ PROGRAMS = (
     Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
     Program("postgres", "postgres.py", is_long=True),
     Program(
+        "postgres-costs", "postgres_costs.py", is_long=True, takes_scale=True, is_portable=True
+    ),
+    Program(
         "jobs", "fast_queues.py", ("--alone", "--rounds", "1"), takes_scale=True, is_portable=True
     ),
     Program("compare", "fast_queues.py", is_long=True, takes_scale=True),
