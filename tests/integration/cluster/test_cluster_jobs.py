@@ -91,19 +91,18 @@ async def check_ticks(cluster: ClusterProcess) -> None:
     """See that a schedule has one job for each time, while workers compete and nodes are killed."""
     app = App("/clock", cluster.text_url(), timeout="60s")
 
-    @app.job
-    def other() -> None: ...
-
-    @app.job(schedule="100ms", expires="1h", external=True)
-    def tick() -> None: ...
+    @app.job(schedule="100ms", expires="1h", keep="1h")
+    def tick(due: int = 0) -> None: ...
 
     async with workers_of(app):
         for count in (5, 15):
-            while sum([1 async for _ in app.ajobs("waiting")]) < count:
+            while sum([1 async for _ in app.ajobs("finished")]) < count:
                 await asyncio.sleep(0.05)
             await restart_leader(cluster)
     client = app.client
-    jobs = await arun_on(client, lambda client: client.tasks(tick.queue, limit=10_000))
+    jobs = await arun_on(
+        client, lambda client: client.tasks(f"{tick.queue}/done/gc=0", limit=10_000)
+    )
     due = [job.value["due"] for job in jobs]
     assert len(due) == len(set(due)) >= 15
     assert {ms % 100 for ms in due} == {0}
