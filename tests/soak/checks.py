@@ -158,7 +158,7 @@ def _rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
 
 
 def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:
-    """Ticks that pass before the job of an earlier one is enqueued are coalesced into that job."""
+    """Ticks that pass before the job of an earlier one is claimed are coalesced into that job."""
     receipts = _grouped({it.task: it for it in events[Ticked]}.values(), lambda it: it.queue)
     evidence["ticks"] = sum(map(len, receipts.values()))
     # Until the queues are drained, a tick's job may still be waiting.
@@ -168,9 +168,9 @@ def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:
         for earlier, later in pairwise(ticks):
             if later.due_ms - earlier.due_ms < _TICK_MS:
                 yield f"tick repeated: {queue} at {later.due_ms}"
-            elif max(earlier.enqueued_ms, earlier.due_ms) < later.due_ms - _TICK_MS < settled_ms:
+            elif max(earlier.claimed_ms, earlier.due_ms) < later.due_ms - _TICK_MS < settled_ms:
                 yield f"tick missed: {queue} at {later.due_ms - _TICK_MS}"
-        if settled_ms and (not ticks or ticks[-1].enqueued_ms < settled_ms):
+        if settled_ms and (not ticks or ticks[-1].claimed_ms < settled_ms):
             yield f"tick missed: {queue} did not fire until the end"
 
 

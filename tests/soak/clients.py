@@ -221,7 +221,7 @@ class Clients:
     def _read_receipt(self, task: raftq.Task, began_s: float) -> None:
         receipt = task.value
         if "due_ms" in receipt:
-            ticked = Ticked(receipt["queue"], task.id, receipt["due_ms"], receipt["enqueued_ms"])
+            ticked = Ticked(receipt["queue"], task.id, receipt["due_ms"], receipt["claimed_ms"])
             self._traffic.record(ticked)
             return
         item = receipt["item"]

@@ -122,7 +122,7 @@ class Ticked(Event):
     queue: str
     task: str
     due_ms: int
-    enqueued_ms: int
+    claimed_ms: int
 
 
 class Stepped(Event):
