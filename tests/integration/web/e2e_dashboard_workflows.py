@@ -128,10 +128,8 @@ def test_dashboard_lists_failed_child_as_failed(shop: Shop) -> None:
 
 @pytest.mark.usefixtures("worker")
 def test_dashboard_asks_for_the_step_of_a_fork_that_may_repeat_a_success(shop: Shop) -> None:
-    page, failed = shop.page, campaign.enqueue()
-    with pytest.raises(raftq.JobFailed):
-        failed.result()
-    page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
+    failed = shop.client.put(campaign.queue, {})
+    page = shop.open(f"task.html?id={failed.id}")
     page.get_by_role("button", name="Fork").click()
     dialog = page.get_by_role("dialog")
     expect(dialog.locator("select")).to_have_value("")
@@ -139,4 +137,4 @@ def test_dashboard_asks_for_the_step_of_a_fork_that_may_repeat_a_success(shop: S
     expect(dialog).to_contain_text("These steps run again")
     dialog.get_by_role("button", name="Fork workflow").click()
     page.wait_for_url(lambda url: failed.id not in url)
-    assert failed.read().successor in page.url
+    assert shop.client.workflows(id=failed.id)[0].successor in page.url
