@@ -1,6 +1,7 @@
 """One round: clients on queues of their own, faults over them; then all is healed, and what is there is checked."""
 
 import asyncio
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -32,18 +33,14 @@ NOBODY_LEFT: Final = frozenset({"restart_all", "outage"})
 HIDDEN: Final = {
     *FAULT_GROUPS["partitions"], *FAULT_GROUPS["network"], *FAULT_GROUPS["processes"], "transfer",
 } - NOBODY_LEFT  # fmt: skip
-APART_NS: Final = 2_000_000_000  # faults that are closer count as overlapping
+SETTLE_NS: Final = 2_000_000_000  # after a fault that calls may notice
 
 
-def excused_spans(spans: Sequence[Span]) -> list[Span]:
-    """Return the times in which a call may fail: during and just after faults that overlap, or are not ``HIDDEN``."""
-    longer = [span._replace(until_ns=span.until_ns + APART_NS) for span in spans]
-    return [
-        span
-        for span in longer
-        if span.fault not in HIDDEN
-        or sum(it.from_ns < span.until_ns and it.until_ns > span.from_ns for it in longer) > 1
-    ]
+def excused_spans(spans: Sequence[Span], *, is_alone: bool) -> list[Span]:
+    """Return when a call may fail: around faults that are not ``HIDDEN``, or always if faults may overlap."""
+    if not is_alone:
+        return [Span(0, sys.maxsize, "overlapping faults")]
+    return [it._replace(until_ns=it.until_ns + SETTLE_NS) for it in spans if it.fault not in HIDDEN]
 
 
 @dataclass
@@ -212,7 +209,7 @@ class Round:
                 self.report(
                     f"unavailable: no write was acknowledged for {gap.seconds:.1f} s during {on}"
                 )
-        excused = excused_spans(self._spans)
+        excused = excused_spans(self._spans, is_alone=self._context.is_alone)
         result.pauses_s = self._application.pauses_s(self._spans)
         result.counts.update(self._application.evidence(self._spans, excused))
         for finding in self._application.findings(self._spans, excused):

@@ -88,6 +88,7 @@ class RaftCluster:
         self.addresses = {id_: free_address() for id_ in ids}
         plan = InitialCluster(dict(self.addresses))
         await asyncio.gather(*(self.start(id_, plan) for id_ in ids))
+        await self.until_ready()
 
     def make(self, node_id: str, plan: Plan | None = None) -> RaftBackend:
         loop = asyncio.get_running_loop()
@@ -196,7 +197,12 @@ class RaftCluster:
         await until(is_found)
         return found
 
+    async def until_ready(self) -> None:
+        """Wait until all nodes can serve. ``start`` returns earlier if it finds no leader."""
+        await until(lambda: all(backend.status().ready for backend in self.backends.values()))
+
     async def digests(self) -> set[str]:
+        await self.until_ready()
         answers = [await backend.read(Digest()) for backend in self.backends.values()]
         return {answer.value for answer in answers}
 

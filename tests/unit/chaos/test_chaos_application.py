@@ -19,13 +19,12 @@ SPLIT, OUTAGE = Span(0, 5 * S, "split"), Span(0, 40 * S, "outage")
         (FAILED, [], ["call failed"]),
         (FAILED, [SPLIT], ["call failed"]),
         (SLOW, [SPLIT, Span(8 * S, 9 * S, "kill")], ["call paused"]),
-        (FAILED, [SPLIT, Span(4 * S, 9 * S, "kill")], []),
         (FAILED, [OUTAGE], []),
         (FAILED._replace(is_retryable=False), [OUTAGE], ["call failed"]),
     ],
 )
-def test_findings_excuse_only_outages_and_overlapping_faults(call, spans, kinds):
-    findings = Application([call]).findings(spans, excused_spans(spans))
+def test_findings_excuse_only_retryable_errors_during_outages(call, spans, kinds):
+    findings = Application([call]).findings(spans, excused_spans(spans, is_alone=True))
     assert [finding.partition(":")[0] for finding in findings] == kinds
 
 

@@ -403,6 +403,7 @@ async def test_relocated_nodes_reconnect_by_new_initial_cluster(three):
 
 async def test_relocated_nodes_reconnect_through_one_join_address(three):
     await moved(three, lambda _id: JoinCluster((three.addresses["n1"],)))
+    await three.until_ready()
     await three.do("n3", put("b"))
     assert len(await three.digests()) == 1
 

@@ -46,3 +46,14 @@ async def test_shard_connection_ends_when_peer_half_closes_and_stops_reading():
         there.shutdown(socket.SHUT_WR)
         async with asyncio.timeout(60):
             await lost.wait()
+
+
+async def test_link_leaves_a_node_that_cannot_serve(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.shards.link.STATUS_S", 0.01)
+    async with joined_shards(mail="mail") as shards:
+        link, dialed = shards.nodes["main"].router.links["mail"], []
+        link._connect = lambda *to: dialed.append(to[0]) or shards.connect(*to)
+        status = wire.ShardStatus("memory", members=("other:1",), outage="cut off")
+        shards.nodes["mail"].server._status = lambda: status
+        await until(lambda: dialed)
+        assert dialed[0] == "other:1"
