@@ -3,7 +3,8 @@
 usage: postgres_costs.py [--scale FRACTION]
 
 Memory is the peak above that of an empty node, during the inserts and a restart after SIGKILL. Round trips are the time
-that a delay between the node and PgBouncer adds to an enqueue, divided by that delay.
+that a delay between the node and PgBouncer adds to an enqueue, divided by that delay. The WAL includes at least one
+snapshot: whether the small tasks alone cause one depends on the machine's speed.
 """
 
 import argparse
@@ -27,6 +28,7 @@ from postgres import ROOT, SERVER, own_figures
 from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import PostgresServer
+from tests.support.processes.cluster import until
 from tests.support.processes.node import NodeProcess, run_raftqd
 
 import raftq
@@ -85,11 +87,18 @@ def wal_mb(node: NodeProcess, dsn: str, scale: float) -> float:
             sql.execute("SELECT FROM wal.lock WHERE name = 'snapshot' FOR UPDATE")
             return int(sql.execute("SELECT pg_current_wal_lsn() - '0/0'").fetchall()[0][0])
 
+        def snapshot_index() -> object:
+            return sql.execute("SELECT max(index) FROM wal.snapshot").fetchone()
+
         fill(node, round(BACKLOG_BYTES * scale / VALUE_BYTES))
-        before = position()
+        before, old_index = position(), snapshot_index()
         for _ in range(round(TASKS * scale / 100)):
             client.modify(inserts=[raftq.Insert("/small", number) for number in range(100)])
             client.modify(deletes=client.claim("/small", limit=100))
+        position()
+        if snapshot_index() == old_index:
+            client.delete_history(text="nobody")  # an erasure causes a snapshot
+            until(lambda: snapshot_index() != old_index, "the node writes a snapshot")
         return (position() - before) / 1e6
 
 
