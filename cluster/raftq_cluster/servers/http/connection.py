@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from aiohttp import StreamReader, http_exceptions, web
-from aiohttp.http import RawRequestMessage, StreamWriter
+from aiohttp.http import RawRequestMessage
 
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.servers.connection_limits import ConnectionLimits
@@ -60,6 +60,7 @@ class Connection(web.RequestHandler):
         "_buffer_memory",
         "_http2",
         "_limits",
+        "_now_s",
         "_quotas",
         "_responses",
         "_unsent_bytes",
@@ -94,6 +95,7 @@ class Connection(web.RequestHandler):
             auto_decompress=False,  # a small compressed body could expand beyond the limit
         )
         self._limits = limits
+        self._now_s = loop.time
         self._quotas = quotas
         self._http2 = http2
         self._responses = responses
@@ -113,12 +115,12 @@ class Connection(web.RequestHandler):
         transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
         refused = self._limits.admit(self, transport)
         if refused is None:
-            self.deadline = self._loop.time() + self._limits.timeouts.idle_s
+            self.deadline = self._now_s() + self._limits.timeouts.idle_s
             super().connection_made(transport)
             return
         self.state = REFUSED
         self.transport = transport
-        self.deadline = self._loop.time() + self._limits.timeouts.linger_s
+        self.deadline = self._now_s() + self._limits.timeouts.linger_s
         if not self._limits.can_send_refusal:
             transport.abort()
             return
@@ -147,65 +149,12 @@ class Connection(web.RequestHandler):
                 self._switch_to_http2(data, self._http2)
                 return
             self.state = RECEIVING
-            self.deadline = self._loop.time() + self._limits.timeouts.head_s
+            self.deadline = self._now_s() + self._limits.timeouts.head_s
         elif self.state == REFUSED:
             return
         super().data_received(data)
         if self.state == BUSY:
             self._fail_body_if_malformed()
-
-    async def start(self) -> None:
-        """Serve the connection's requests in this task. aiohttp's own loop starts another task for each request.
-
-        That loop takes over permanently if the client pipelines requests, asks for an upgrade, or violates the protocol.
-        """
-        self.keep_alive(True)  # cancels aiohttp's idle timer, which only its own loop would extend
-        try:
-            while (message := await self._next_plain_request()) is not None:
-                if not await self._serve(*message):
-                    # Unlike ``force_close``, this lets ``sweep`` abort a client that never reads the response.
-                    if self.transport is not None:
-                        self.transport.close()
-                    return
-        except BaseException:
-            self.force_close()
-            raise
-        if not self._force_close:
-            await super().start()
-
-    async def _next_plain_request(self) -> tuple[RawRequestMessage, StreamReader] | None:
-        """Wait for a request, and take it from aiohttp's queue. Return None if ``start`` cannot serve it."""
-        if not self._messages and not self._force_close:
-            self._waiter = self._loop.create_future()
-            try:
-                await self._waiter
-            finally:
-                self._waiter = None
-        if self._force_close or len(self._messages) > 1 or self._upgraded or self._parser is None:
-            return None
-        message, body = self._messages[0]
-        if not isinstance(message, RawRequestMessage):
-            return None
-        self._messages.popleft()
-        self._parser.message_consumed()
-        return message, body
-
-    async def _serve(self, message: RawRequestMessage, body: StreamReader) -> bool:
-        """Respond to a request. Return whether the connection can be used for another."""
-        loop, task, handler = self._loop, self._task_handler, self._request_handler
-        assert task is not None
-        assert handler is not None
-        request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
-        try:
-            response, is_reset = await self._handle_request(request, None, handler)
-            if not (is_reset or body.is_eof()):
-                # Discard the rest of a refused body. Closing now would make the client's kernel drop the response.
-                async with asyncio.timeout(self._limits.timeouts.linger_s):
-                    while await body.readany():
-                        pass
-        except (OSError, web.RequestPayloadError, http_exceptions.HttpProcessingError):
-            return False
-        return bool(response.keep_alive) and not is_reset
 
     def _switch_to_http2(self, data: bytes, http2: Callable[[], asyncio.Protocol]) -> None:
         """Hand the connection over to the HTTP/2 protocol, together with the bytes already received."""
@@ -223,11 +172,6 @@ class Connection(web.RequestHandler):
         transport.set_protocol(successor)
         successor.connection_made(transport)
         successor.data_received(data)
-
-    def resume_reading(self, *arguments: bool, **named: bool) -> None:
-        """Resume reading only if it is paused. aiohttp calls this after each body, and would rerun its parser."""
-        if self._reading_paused:
-            super().resume_reading(*arguments, **named)
 
     def pause_writing(self) -> None:
         """Count the bytes that the client has not read against the shared limit."""
@@ -264,7 +208,7 @@ class Connection(web.RequestHandler):
         self._unsent_bytes = 0
         self.body_memory.release()
         self.response_memory.release()
-        self.deadline = self._loop.time() + self._limits.timeouts.idle_s
+        self.deadline = self._now_s() + self._limits.timeouts.idle_s
 
     def end(self) -> None:
         """Close the connection because the node is stopping: now if it is idle, otherwise after its response."""
@@ -272,7 +216,7 @@ class Connection(web.RequestHandler):
             self.force_close()
         elif self.state == RECEIVING:
             # The request will be refused. So the node waits only briefly for the rest of its headers.
-            self.deadline = min(self.deadline, self._loop.time() + self._limits.timeouts.linger_s)
+            self.deadline = min(self.deadline, self._now_s() + self._limits.timeouts.linger_s)
 
     def abort(self) -> None:
         if self.transport is not None:
