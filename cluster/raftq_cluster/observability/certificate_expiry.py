@@ -10,29 +10,21 @@ CA, and the old one matters until the node has a certificate from the new one. I
 certificate, the latest expiry counts.
 """
 
-import re
-import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from tempfile import NamedTemporaryFile
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
 from raftq_cluster.config.files import signature_of
 
+if TYPE_CHECKING:  # a node without TLS does not import this library
+    from cryptography.x509 import Certificate
+
 MAX_SOON_S: Final = 30 * 86_400
 SOON_DIVISOR: Final = 5  # warn when less than 1/SOON_DIVISOR of a certificate's lifetime is left
 _DAY_S: Final = 86_400
-_PEM: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
-# The extensions subjectKeyIdentifier and authorityKeyIdentifier in DER, up to the length byte of the identifier.
-# ``ssl`` does not decode them, and the node does not depend on a package that does. A wrong match can only misplace a
-# warning.
-_KEY_ID: Final = re.compile(rb"\x06\x03\x55\x1d\x0e\x04.\x04(.)", re.DOTALL)
-_ISSUER_KEY_ID: Final = re.compile(
-    rb"\x06\x03\x55\x1d\x23\x04(?:\x82.|\x81)?.\x30(?:\x82.|\x81)?.\x80(.)", re.DOTALL
-)
 _log = structlog.get_logger(__name__)
 
 
@@ -45,21 +37,6 @@ class _Validity(NamedTuple):
     def expires_soon(self, now_s: float) -> bool:
         """Return whether the certificate expires soon, or has expired."""
         return self.end_s - now_s < min(MAX_SOON_S, (self.end_s - self.begin_s) / SOON_DIVISOR)
-
-
-class _Certificate(NamedTuple):
-    """What is needed of a certificate to find its issuer. A missing key identifier is empty."""
-
-    validity: _Validity
-    subject: object
-    issuer: object
-    key_id: bytes
-    issuer_key_id: bytes
-
-    def is_issued_by(self, other: "_Certificate") -> bool:
-        """Return whether names and key identifiers match. An old and a new CA often have the same name."""
-        lacks_ids = not (self.issuer_key_id and other.key_id)
-        return self.issuer == other.subject and (lacks_ids or self.issuer_key_id == other.key_id)
 
 
 class CertificateExpiry:
@@ -81,8 +58,8 @@ class CertificateExpiry:
         # A file that is both counts as a chain.
         self._ca_files = [path for path in ca_files if path not in self._chains]
         self._now_s = now_s
-        self._signatures: dict[Path, object] = {}
-        self._certificates: dict[Path, list[_Certificate]] = {}
+        self._signatures: object = None
+        self._certificates: dict[Path, list[Certificate]] = {}
         # For each file, the validity that counts, and what a warning calls its certificate.
         self._validities: dict[Path, _Validity] = {}
         self._names: dict[Path, str] = {}
@@ -91,21 +68,20 @@ class CertificateExpiry:
         self.refresh()
 
     def refresh(self, *, always: bool = False) -> None:
-        """Reload the files that have changed, or all with ``always``, and log the certificates that expire soon."""
-        for path in dict.fromkeys((*self._ca_files, *self._chains)):
-            signature = signature_of(path)
-            if always or signature != self._signatures.get(path):
-                self._signatures[path] = signature
-                self._certificates[path] = _read_certificates(path)
-        self._validities.clear()
-        for path, certificates in self._certificates.items():
-            if certificates:
-                self._validities[path], self._names[path] = self._select(path, certificates)
+        """Reload the files if one has changed, or ``always``, and log the certificates that expire soon."""
+        signatures = {path: signature_of(path) for path in (*self._ca_files, *self._chains)}
+        if always or signatures != self._signatures:
+            self._signatures = signatures
+            self._certificates = {path: _read_certificates(path) for path in signatures}
+            self._validities.clear()
+            for path, certificates in self._certificates.items():
+                if certificates:
+                    self._validities[path], self._names[path] = self._select(path, certificates)
         self._log_expiries()
 
-    def _select(self, path: Path, certificates: list[_Certificate]) -> tuple[_Validity, str]:
+    def _select(self, path: Path, certificates: list["Certificate"]) -> tuple[_Validity, str]:
         """Return the validity that counts for a file, and the name of that certificate in a warning."""
-        validities = [certificate.validity for certificate in certificates]
+        validities = list(map(_validity_of, certificates))
         name = f"the certificate {path.name}"
         if path in self._chains:
             return min(validities), name
@@ -150,42 +126,40 @@ class CertificateExpiry:
         return int((end_s - self._now_s()) // _DAY_S)
 
 
-def _validity_of_issuer(certificate: _Certificate, cas: list[_Certificate]) -> _Validity | None:
+def _validity_of_issuer(certificate: "Certificate", cas: list["Certificate"]) -> _Validity | None:
     """Return the validity of the longest-lived path from a certificate through ``cas``; None if none issued it."""
     paths = []
-    for ca in filter(certificate.is_issued_by, cas):
-        is_root = ca.is_issued_by(ca)
+    for ca in [it for it in cas if _is_issued_by(certificate, it)]:
+        is_root = _is_issued_by(ca, ca)
         above = None if is_root else _validity_of_issuer(ca, [one for one in cas if one != ca])
-        paths.append(min(ca.validity, above or ca.validity))
+        paths.append(min(_validity_of(ca), above or _validity_of(ca)))
     return max(paths, default=None)
 
 
-def _read_certificates(path: Path) -> list[_Certificate]:
+def _validity_of(certificate: "Certificate") -> _Validity:
+    end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
+    return _Validity(end.timestamp(), begin.timestamp())
+
+
+def _is_issued_by(certificate: "Certificate", ca: "Certificate") -> bool:
+    """Check the signature, because an old and a new CA often have the same name."""
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm  # noqa: PLC0415
+
+    try:
+        certificate.verify_directly_issued_by(ca)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _read_certificates(path: Path) -> list["Certificate"]:
     """Return the certificates in a file, or [] after an error."""
+    from cryptography import x509  # noqa: PLC0415
+
     try:
-        texts = _PEM.findall(path.read_text())
-    except (OSError, ValueError):  # the code that uses the file reports this
+        return x509.load_pem_x509_certificates(path.read_bytes())
+    except OSError:  # the code that uses the file reports this
         return []
-    try:
-        return [_parse_certificate(text) for text in texts]
-    except (OSError, ValueError, KeyError) as error:  # such as no writable temporary directory
+    except (ValueError, x509.InvalidVersion) as error:  # OpenSSL may still accept it
         _log.warning("the expiry of a certificate is unknown", path=str(path), why=str(error))
         return []
-
-
-def _parse_certificate(text: str) -> _Certificate:
-    # Outside a connection, only this private function of the standard library parses a certificate. It needs a file.
-    decode: Any = ssl._ssl._test_decode_cert  # type: ignore[attr-defined]  # noqa: SLF001
-    with NamedTemporaryFile("w", suffix=".pem") as file:
-        file.write(text)
-        file.flush()
-        fields = decode(file.name)
-    end_s, begin_s = (ssl.cert_time_to_seconds(fields[name]) for name in ("notAfter", "notBefore"))
-    der = ssl.PEM_cert_to_DER_cert(text)
-    key_ids = _find_key_id(_KEY_ID, der), _find_key_id(_ISSUER_KEY_ID, der)
-    return _Certificate(_Validity(end_s, begin_s), fields["subject"], fields["issuer"], *key_ids)
-
-
-def _find_key_id(pattern: re.Pattern[bytes], der: bytes) -> bytes:
-    found = pattern.search(der)
-    return der[found.end() :][: ord(found[1])] if found else b""

@@ -46,7 +46,7 @@ def test_certificate_expiry_skips_unchanged_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expiry = CertificateExpiry([write(tmp_path, 100)])
-    monkeypatch.delattr("raftq_cluster.observability.certificate_expiry._parse_certificate")
+    monkeypatch.delattr("raftq_cluster.observability.certificate_expiry._read_certificates")
     expiry.refresh()
     assert expiry.seconds_left()
 
@@ -75,11 +75,9 @@ def test_certificate_expiry_warns_at_last_fifth_of_short_lifetime(
     assert bool(list(CertificateExpiry([path], now_s=lambda: now_s).warnings())) == is_told
 
 
-def test_certificate_expiry_logs_unknown_without_temp_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = write(tmp_path, 100)
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+def test_certificate_expiry_logs_unknown_for_file_that_cannot_be_parsed(tmp_path: Path) -> None:
+    path = tmp_path / "n1.pem"
+    path.write_text("no certificate")
     with capture_logs() as lines:
         CertificateExpiry([path])
     assert [line["event"] for line in lines] == ["the expiry of a certificate is unknown"]
