@@ -173,9 +173,6 @@ class BranchingVerb(Verb):
         super().__init__(*args, **kwargs)
         self.title = title
         self.entries = entries
-        for param in self.params:  # let the shell offer the subcommands where an argument can stand
-            if isinstance(param, click.Argument):
-                param._custom_shell_complete = self._complete  # noqa: SLF001 - as click's own constructor does
 
     def make_context(
         self,
@@ -198,15 +195,17 @@ class BranchingVerb(Verb):
         with formatter.section(self.title):
             formatter.write_dl([(name, entry.summary) for name, entry in self.entries.items()])
 
-    def _complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Any]:
-        del ctx, param
-        from click.shell_completion import CompletionItem
 
-        return [
-            CompletionItem(name, help=entry.summary)
-            for name, entry in self.entries.items()
-            if name.startswith(incomplete)
-        ]
+def complete_subcommand(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[Any]:
+    """Offer the subcommands of a ``BranchingVerb``. Pass this as ``shell_complete`` of its argument."""
+    from click.shell_completion import CompletionItem
+
+    assert isinstance(ctx.command, BranchingVerb)
+    return [
+        CompletionItem(name, help=entry.summary)
+        for name, entry in ctx.command.entries.items()
+        if name.startswith(incomplete)
+    ]
 
 
 # They need signals, a POSIX terminal, or file modes that keep a secret private.

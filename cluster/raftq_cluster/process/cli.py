@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -115,23 +114,12 @@ def raftqd(ctx: click.Context, /, **options: Any) -> int:
     if ctx.invoked_subcommand is None:
         loaded = load_settings(options)
         with gc_paused():  # imports create many objects and little garbage
-            _import_structlog_without_rich()
             from raftq_cluster.process.main import run_node  # noqa: PLC0415 - imports all servers, which is slow
 
             gc.freeze()
         return run_node(loaded, _report_error)
     ctx.obj = options  # the flags before the subcommand; see ``_merge_flags``
     return 0
-
-
-def _import_structlog_without_rich() -> None:
-    """Save 4 MB and 0.1 s: structlog imports ``rich`` if it can, for colored tracebacks that a node never prints."""
-    if "rich" not in sys.modules:
-        sys.modules["rich"] = None  # type: ignore[assignment] # makes its import fail
-        try:
-            import_module("structlog")
-        finally:
-            del sys.modules["rich"]
 
 
 @raftqd.group("config", no_args_is_help=False)

@@ -1,16 +1,15 @@
 """A node runs on the pinned Raft library or not at all."""
 
 import pytest
+from pysyncobj import SyncObj, syncobj
 
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides as core
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
 from raftq_cluster.config import StartError
 
-NAMES = [*core.OVERRIDES.values(), *core.FIELDS.values()]
-
 
 def verify_installed(**changes):
-    verify_library(core.installed_library()._replace(**changes), NAMES, core.GLOBALS)
+    verify_library(core.installed_library()._replace(**changes))
 
 
 def test_verify_installed_accepts_installed_library():
@@ -22,18 +21,10 @@ def test_verify_installed_rejects_other_version():
         verify_installed(version="0.3.18")
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_verify_installed_rejects_missing_private_attribute(name):
-    attributes = core.installed_library().attributes - {name}
-    with pytest.raises(StartError, match=f"it has no {name}"):
-        verify_installed(attributes=attributes)
-
-
-@pytest.mark.parametrize("name", core.GLOBALS)
-def test_verify_installed_rejects_missing_module_global(name):
-    module_globals = core.installed_library().module_globals - {name}
-    with pytest.raises(StartError, match=f"its module has no {name}"):
-        verify_installed(module_globals=module_globals)
+def test_overrides_name_only_what_the_library_has():
+    names = {*core.OVERRIDES.values(), *core.METHODS.values(), *core.FIELDS.values()}
+    assert names <= {*dir(SyncObj), *SyncObj.__init__.__code__.co_names}
+    assert set(core.GLOBALS) <= set(vars(syncobj))
 
 
 def test_verify_installed_rejects_patched_source():

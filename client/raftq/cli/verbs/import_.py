@@ -4,7 +4,7 @@ from typing import Final
 
 import click
 
-from raftq.cli.commands import BranchingVerb, Entry
+from raftq.cli.commands import BranchingVerb, Entry, complete_subcommand
 from raftq.cli.invocation import Invocation, connection_options, output_option, yes_option
 
 _BACKLOGS: Final = {
@@ -27,7 +27,7 @@ _BACKLOGS: Final = {
         "raftq import --abandon",
     ),
 )
-@click.argument("path", metavar="[FILE]", required=False)
+@click.argument("path", metavar="[FILE]", required=False, shell_complete=complete_subcommand)
 @click.option(
     "--dry-run", "is_dry_run", is_flag=True, help="Only verify the file, without contacting a node."
 )

@@ -314,7 +314,7 @@ class RaftNode:
         Raises:
             StartError: the node cannot start; the message tells the operator why.
         """
-        _verify_raft_library()
+        verify_library(pysyncobj_overrides.installed_library())
         peer_handler = PeerHandler(max(env.formats))
         try:
             files = await open_files(directory, node_id, env, peer_handler)
@@ -638,14 +638,3 @@ class RaftNode:
         elif self._disk_free_bytes:  # log only once: it is 0 from then on
             _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
         self._disk_free_bytes = 0
-
-
-def _verify_raft_library() -> None:
-    """Raise ``StartError`` unless the installed PySyncObj is the release whose private names raftq relies on."""
-    tables = (
-        pysyncobj_overrides.OVERRIDES,
-        pysyncobj_overrides.METHODS,
-        pysyncobj_overrides.FIELDS,
-    )
-    names = [name for table in tables for name in table.values()]
-    verify_library(pysyncobj_overrides.installed_library(), names, pysyncobj_overrides.GLOBALS)

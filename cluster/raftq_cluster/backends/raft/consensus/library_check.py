@@ -4,7 +4,7 @@
 could silently have no effect, and the node could lose acknowledged writes. So the node refuses to start there.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from raftq_cluster.config import StartError
@@ -22,36 +22,16 @@ DIGESTS: Final[Mapping[str, str]] = {
 
 
 class LibraryFingerprint(NamedTuple):
-    """Describes the installed library: its version, file digests, attributes of ``SyncObj`` and module globals."""
+    """Describes the installed library: its version, and the digests of its files."""
 
     version: str
     digests: Mapping[str, str]
-    attributes: frozenset[str]
-    module_globals: frozenset[str]
 
 
-def verify_library(
-    library: LibraryFingerprint, attributes: Iterable[str], module_globals: Iterable[str]
-) -> None:
-    """Check that the installed library is the pinned release.
-
-    Args:
-        library: the fingerprint of the installed library.
-        attributes: private attributes and methods of ``SyncObj`` that raftq replaces or reads.
-        module_globals: globals of ``pysyncobj.syncobj`` that raftq replaces.
-
-    Raises:
-        StartError: the version or a source file differs, or a name is missing.
-    """
+def verify_library(library: LibraryFingerprint) -> None:
+    """Raise ``StartError`` unless the installed library is the pinned release."""
     if library.version != VERSION:
         raise _refusal(f"its version is {library.version}")
-    # The digests fix the library's names. Checking the names too finds a mistake in raftq's own lists of them.
-    for name in sorted(attributes):
-        if name not in library.attributes:
-            raise _refusal(f"it has no {name}")
-    for name in sorted(module_globals):
-        if name not in library.module_globals:
-            raise _refusal(f"its module has no {name}")
     for module, digest in DIGESTS.items():
         if library.digests.get(module) != digest:
             raise _refusal(f"the source of {module} has been changed")

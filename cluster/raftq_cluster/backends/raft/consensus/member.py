@@ -1,7 +1,7 @@
 """Raft between this node and its peers: the library's core, and what raftq adds to make it safe.
 
-``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. "The library's faults" in
-``../DESIGN.md`` lists what is fixed here. Each round of the engine calls ``tick`` and then ``send_round``.
+``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. Decision 1 in
+``cluster/decisions`` lists what is fixed here. Each round of the engine calls ``tick`` and then ``send_round``.
 Replies echo two numbers of the leader: ``epoch`` (see ``replication``) and the read ``round`` (see ``read_index``).
 
     message --> check --> core --> to send --.--> entries, read rounds: at once

@@ -273,8 +273,6 @@ def installed_library() -> LibraryFingerprint:
     return LibraryFingerprint(
         version=metadata.version("pysyncobj"),
         digests={module.__name__: _digest(module.__file__) for module in used},
-        attributes=frozenset(dir(SyncObj)) | frozenset(SyncObj.__init__.__code__.co_names),
-        module_globals=frozenset(vars(syncobj)),
     )
 
 
