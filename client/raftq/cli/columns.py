@@ -111,13 +111,13 @@ def _number_column(name: str, header: str, *, wide: bool = False, spare: bool = 
 
 
 def task_state(task: "Task", now_ms: int) -> str:
-    """Describe a task's state (ready, blocked, claimed or delayed), with its age or remaining time."""
+    """Describe a task's state as the node has reported it. One that is ready, claimed or delayed also has a time."""
+    if task.state in ("failed", "finished", "cancelled", "blocked", "suspended"):
+        return task.state
     if task.at <= now_ms:
         return f"ready {format_duration(now_ms - task.at)}"
-    if task.after:
+    if task.after:  # the reply to a modification has no state
         return "blocked"
-    if task.state == "suspended":  # its time only bounds the wait
-        return "suspended"
     if task.claimed_at:  # the node does not always know it
         return f"claimed for {format_duration(now_ms - task.claimed_at)}"
     left = format_duration(task.at - now_ms)

@@ -24,10 +24,11 @@ from raftq.client.calls import (
 from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
-from raftq.model.history import HistoryPage, HistoryRecord, WorkflowPage
+from raftq.model.history import HistoryPage, WorkflowPage
 from raftq.model.streams import StreamEvent
 from raftq.model.task_logs import Append, Emit, Post, Trim, add_emits, add_log_parts
 from raftq.model.tasks import (
+    DEAD_LETTER_QUEUE_SUFFIX,
     Change,
     Delete,
     IndexedReply,
@@ -782,14 +783,27 @@ class AsyncClient:
             await self._calls.reply("fork_workflow", request, workflow_api.ForkWorkflowReply)
         ).id
 
-    async def run_again(self, record: HistoryRecord, *, idempotency_key: str = "") -> Task:
-        """Enqueue a new job with the arguments of a record, and without its key. A workflow starts at its first step.
+    async def run_again(
+        self,
+        id: str,  # noqa: A002 - the field's name
+        *,
+        dry_run: bool = False,
+        idempotency_key: str = "",
+    ) -> str:
+        """Enqueue a new job like a kept one or one in the history, or run a schedule now. Return the new job's id.
+
+        The job gets the arguments, group, priority and headers of the old one, and its key if that is still kept. A
+        workflow starts at its first step. A dry run returns "".
 
         Raises:
-            InvalidRequest: the arguments were truncated in the record, or they include other jobs.
+            InvalidRequest: the arguments include other jobs, or were truncated in the history; or the schedule has no
+                overlap, and its last job is unfinished.
+            NotFound: there is no such task or record.
         """
-        modified = await self.modify(inserts=[record.as_insert()], idempotency_key=idempotency_key)
-        return modified.inserted[0]
+        request = job_api.RunAgainRequest(id=id, claimant=self.claimant, dry_run=dry_run)
+        return (
+            await self._calls.change("run_again", request, job_api.RunAgainReply, idempotency_key)
+        ).id
 
     async def reason(self, id: str) -> Reason:  # noqa: A002 - the field's name
         """Return the reason why no worker is running a task.
@@ -1006,12 +1020,7 @@ class AsyncClient:
 
         The task remembers the queue from which it came, and :meth:`requeue` brings it back there.
         """
-        change = task.change(
-            queue=queue or dead_letter_queue(task.queue),
-            delay=0,
-            err=err or DEFAULT_DEAD_LETTER_ERROR,
-        )
-        return (await self.modify(changes=[change])).changed[0]
+        return (await self.modify(changes=[dead_lettering(task, err, queue)])).changed[0]
 
     async def jobs(  # noqa: PLR0913 - the fields of the request
         self,
@@ -1228,6 +1237,17 @@ def skipped_workflows(count: int, path: str, errors: ErrorFilter) -> str:
     fork = command_line("raftq fork", path, options=options or "--all")
     subject = "1 workflow" if count == 1 else f"{count} workflows"
     return f"{subject} cannot be requeued: no step would run again. Instead, run: {fork}"
+
+
+def dead_lettering(task: Task, err: str, queue: str | None = None) -> Change:
+    """Return the change that dead-letters a task by hand. In ``QUEUE/err`` already, it only gets the new error."""
+    refuse_blocked(task)
+    own = (
+        task.queue
+        if task.queue.endswith(DEAD_LETTER_QUEUE_SUFFIX)
+        else dead_letter_queue(task.queue)
+    )
+    return task.change(queue=queue or own, delay=0, err=err or DEFAULT_DEAD_LETTER_ERROR)
 
 
 def refuse_blocked(task: Task) -> None:

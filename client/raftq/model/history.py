@@ -6,8 +6,6 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
-from raftq.errors import InvalidRequest
-from raftq.model.tasks import Insert
 from raftq.model.values import decode_json
 from raftq.wire.history import Attempt, Gap, RecordFields, Signal, Step
 from raftq.wire.workflow_api import WorkflowReport
@@ -47,23 +45,6 @@ class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[mi
         """Return all fields as a dict that can be written as JSON. Bytes become Base64."""
         document: dict[str, Any] = decode_json(msgspec.json.encode(self))
         return document
-
-    def as_insert(self) -> Insert:
-        """Return the insert of a new task with the same queue, value, group, priority and headers.
-
-        Raises:
-            InvalidRequest: the value or the headers were truncated, or the value refers to other jobs (``parents``).
-        """
-        if "value" in self.truncated or "headers" in self.truncated:
-            raise InvalidRequest(
-                f"{self.id} cannot run again: its arguments or headers were not recorded in full"
-            )
-        if self.parents:
-            raise InvalidRequest(f"{self.id} cannot run again: its arguments include other jobs")
-        value = self.value if isinstance(self.value_json, UnsetType) else self.value_json
-        return Insert(
-            self.queue, value, priority=self.priority, group=self.group, headers=self.headers
-        )
 
 
 class HistoryPage(Struct, frozen=True, kw_only=True):

@@ -2,12 +2,13 @@
 
 from typing import Annotated, Final, Literal, TypeAlias
 
-from msgspec import UNSET, Meta, UnsetType, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftq.wire.documents import (
     ANONYMOUS,
     Claimant,
     Document,
+    DurationMs,
     Id,
     IdempotencyKey,
     JobState,
@@ -188,3 +189,44 @@ class ActionReply(TopLevelReply, kw_only=True):
     results: list[ActionResult]
     before: int | UnsetType = UNSET
     next: str | UnsetType = UNSET
+
+
+class RunAgainRequest(Document):
+    """Enqueue a new job like the one with ``id``, or the job of the schedule with ``id``. This needs ``read`` and ``insert``.
+
+    A job must be kept as finished or cancelled, or have a record in the history. The new one gets its arguments, group,
+    priority and headers, and a workflow starts at its first step. A kept job also passes on its key, which needs ``change``.
+    The request is refused if the arguments include other jobs, or were not recorded in full.
+
+    A schedule runs even if it is paused, and its next run keeps its time. One without overlap needs ``change``, and is
+    refused while its last job is unfinished.
+    """
+
+    id: Id
+    claimant: Claimant = ANONYMOUS
+    dry_run: bool = False
+    idempotency_key: IdempotencyKey = ""
+
+
+class RunAgainReply(TopLevelReply, kw_only=True):
+    """The id of the new job, which is empty after a dry run, and its queue."""
+
+    id: str
+    queue: str
+
+
+class ScheduledJob(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields in the value of a schedule that the node needs to run it. Only workers evaluate its times."""
+
+    queue: str
+    """The queue into which the jobs are inserted."""
+    overlap: bool = True
+    expires_ms: DurationMs | None = None
+    last_job: str = ""  # the id of the job of the last run
+
+    def problem_in(self, schedules: str) -> str:
+        """Return why the schedule cannot be in this queue, or "". Its author may not be allowed outside the app's path."""
+        path = schedules.rpartition("/")[0]
+        if self.queue.startswith(f"{path}/"):
+            return ""
+        return f"a schedule in {schedules} enqueues only below {path}/, not in {self.queue}"

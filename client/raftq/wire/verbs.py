@@ -219,6 +219,15 @@ _ALL: Final = (
         (*_WRITE_ERRORS, "store_full", "value_damaged"),
     ),
     VerbSpec(
+        "run_again",
+        "POST",
+        "/v1/run-again",
+        jobs.RunAgainRequest,
+        jobs.RunAgainReply,
+        "Enqueue a job again, or run a schedule now",
+        (*_WRITE_ERRORS, "dependency", "task_not_found", "store_full", "value_damaged"),
+    ),
+    VerbSpec(
         "job",
         "GET",
         "/v1/jobs/{id}",

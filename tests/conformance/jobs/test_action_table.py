@@ -38,6 +38,11 @@ FOR_WORKFLOWS: Final = {
     **{(state, "rerun"): "followed" for state in STARTED},
     **{(state, "enqueue"): "nothing" for state in (DEAD, "cancelled")},
 }
+# These functions have no history, so only a kept job can run again.
+RUN_AGAIN: Final = {
+    (state, "run_again"): "followed" if state in ("cancelled", FINISHED) else "refused"
+    for state, _ in TABLE
+}
 # Stands in for the browser, and runs the dashboard's own modules.
 DASHBOARD: Final = """
 const [module, origin, cells] = process.argv.slice(1)
@@ -45,7 +50,9 @@ globalThis.location = new URL(origin)
 globalThis.sessionStorage = { getItem: () => null }
 const actions = await import(module)
 const told = []
-for (const [action, id] of JSON.parse(cells)) told.push(actions.describe((await actions[action]([id]))[0]))
+for (const [action, id] of JSON.parse(cells)) {
+  told.push(action === 'run_again' ? await actions.runAgain(id).catch(String) : actions.describe((await actions[action]([id]))[0]))
+}
 console.log(JSON.stringify(told))
 """
 
@@ -101,6 +108,7 @@ def by_client(urls: Urls, cells: list[Cell]) -> list[str]:
             ),
             "cancel": lambda it: client.cancel(id=it.id)[0].outcome,
             "requeue": lambda it: client.requeue(id=it.id),
+            "run_again": lambda it: client.run_again(it.id),
             "delete": lambda it: client.delete(client.task(it.id)),
         }
         told = []
@@ -118,6 +126,7 @@ def by_commands(urls: Urls, cells: list[Cell]) -> list[str]:
     def words(cell: Cell) -> list[str]:
         put = ["put", cell.queue, "{}", "--task-key", "k"]
         commands = {"enqueue": put, "rerun": [*put, "--rerun"], "delete": ["rm", cell.id]}
+        commands["run_again"] = ["history", "--id", cell.id, "--run-again"]
         return commands.get(cell.action, [cell.action, cell.id])
 
     return [invoke(opened, *words(cell)).err for cell in cells]
@@ -139,6 +148,8 @@ def by_http(urls: Urls, cells: list[Cell]) -> list[str]:
     def act(cell: Cell) -> str:
         if cell.action in ("cancel", "requeue"):
             return ask(f"/v1/{cell.action}", {"queue": cell.queue, "key": "k"})
+        if cell.action == "run_again":
+            return ask("/v1/run-again", {"id": cell.id})
         if cell.action == "delete":
             version = json.loads(ask(f"/v1/tasks/{cell.id}"))["version"]
             return ask("/v1/modify", {"deletes": [{"id": cell.id, "version": version}]})
@@ -160,13 +171,13 @@ def by_dashboard(urls: Urls, cells: list[Cell]) -> list[str]:
     return list(json.loads(ran.stdout))
 
 
-ACTIONS: Final = ("enqueue", "rerun", "cancel", "requeue", "delete")
+ACTIONS: Final = ("enqueue", "rerun", "cancel", "requeue", "delete", "run_again")
 FRONT_ENDS: Final[dict[str, tuple[Any, tuple[str, ...]]]] = {
     "handles": (by_handles, ACTIONS[:4]),
     "client": (by_client, ACTIONS),
     "commands": (by_commands, ACTIONS),
     "http": (by_http, ACTIONS),
-    "dashboard": (by_dashboard, ("cancel", "requeue")),
+    "dashboard": (by_dashboard, ("cancel", "requeue", "run_again")),
 }
 
 
@@ -218,7 +229,7 @@ async def effect_on(client: AsyncClient, cell: Cell, before: Task) -> str:
 )
 async def test_action_has_the_effect_in_the_table(front_end: str, kind: str) -> None:
     act, actions = FRONT_ENDS[front_end]
-    table = TABLE | FOR_WORKFLOWS if kind == "workflow" else TABLE
+    table = TABLE | RUN_AGAIN | (FOR_WORKFLOWS if kind == "workflow" else {})
     cells = [
         Cell(*cell, kind, f"f{number}") for number, cell in enumerate(table) if cell[1] in actions
     ]

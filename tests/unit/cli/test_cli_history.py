@@ -95,3 +95,18 @@ def test_queues_set_turns_retention_off_or_inherits_it(raftq: Raftq) -> None:
     assert "/sqs/mail" in raftq("queues settings -o id").out
     assert raftq("queues set /sqs/mail --retention inherit").code == 0
     assert "/sqs/mail" not in raftq("queues settings -o id").out
+
+
+def test_dead_letter_leaves_dead_letter_in_its_queue(raftq: Raftq, queue) -> None:
+    with queue.client() as client:
+        assert client.dead_letter(client.task("b"), "again").queue == "/shop/mail/err"
+        assert (client.requeue(id="b"), client.task("b").state) == (1, "waiting")
+
+
+def test_tasks_shows_the_state_of_ended_tasks(raftq: Raftq, queue) -> None:
+    with queue.client() as client:
+        client.put("/shop/mail/done/gc=0", id="c", delay="1h")
+    assert raftq("tasks --id b --id c -o table --columns state").out.split()[1:] == [
+        "failed",
+        "finished",
+    ]

@@ -160,7 +160,7 @@ def test_schedules_resume_of_active_schedule_keeps_overdue_run(jobs):
 def test_schedules_run_enqueues_a_job_and_keeps_the_next_run(jobs):
     added = json.loads(run(jobs.queue, "add", "/shop/report", "1h", '{"month": 7}').out)
     assert run(jobs.queue, "run", added["id"], "--dry-run").code == 0
-    assert json.loads(run(jobs.queue, "run", added["id"]).out)["queue"] == "/shop/report"
+    assert app.client.task(run(jobs.queue, "run", added["id"]).out.strip()).queue == "/shop/report"
     assert json.loads(run(jobs.queue).out) == added
     jobs.advance()
     assert ran == [7]

@@ -127,11 +127,11 @@ async def test_record_truncates_headers_and_parents() -> None:
         await client.modify(inserts=[Insert("q", value, headers=headers)])
         await client.delete(*await client.claim("q"))
         (record,) = (await client.search_history()).records
+        with pytest.raises(InvalidRequest, match="headers were not recorded"):
+            await client.run_again(record.id)
     await node.service.stop()
     assert (record.headers, record.truncated) == ({"trace": "t"}, ("headers",))
     assert 0 < len(record.parents[0]) < MAX_FIELD_BYTES
-    with pytest.raises(InvalidRequest, match="headers were not recorded"):
-        record.as_insert()
 
 
 async def test_text_is_compared_in_full_but_only_its_ends_in_sql() -> None:

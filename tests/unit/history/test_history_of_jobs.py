@@ -148,10 +148,10 @@ def test_run_again_keeps_time_zones_and_refuses_job_among_arguments() -> None:
         remind.enqueue(datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")))
         second.enqueue(first.enqueue())
         jobs.advance()
-        app.client.run_again(*records_of(app, queue=remind.queue))
+        app.client.run_again(records_of(app, queue=remind.queue)[0].id)
         jobs.advance()
         with pytest.raises(raftq.InvalidRequest, match="include other jobs"):
-            app.client.run_again(*records_of(app, queue=second.queue))
+            app.client.run_again(records_of(app, queue=second.queue)[0].id)
     assert zones == [ZoneInfo("Europe/Berlin")] * 2
 
 

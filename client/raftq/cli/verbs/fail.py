@@ -60,12 +60,10 @@ def command(
 
 
 def _failure_change(task: "Task", err: str, retry_in: float | None) -> "Change":
-    from raftq.client.async_client import DEFAULT_DEAD_LETTER_ERROR, refuse_blocked
-    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, dead_letter_queue, next_attempt
+    from raftq.client.async_client import dead_lettering, refuse_blocked
+    from raftq.model.tasks import next_attempt
 
+    if retry_in is None:
+        return dead_lettering(task, err)
     refuse_blocked(task)
-    if retry_in is not None:
-        return task.change(delay=retry_in, attempt=next_attempt(task), err=err)
-    is_dead_lettered = task.queue.endswith(DEAD_LETTER_QUEUE_SUFFIX)
-    queue = task.queue if is_dead_lettered else dead_letter_queue(task.queue)
-    return task.change(queue=queue, delay=0, err=err or DEFAULT_DEAD_LETTER_ERROR)
+    return task.change(delay=retry_in, attempt=next_attempt(task), err=err)

@@ -180,8 +180,7 @@ def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 
         id=task.after[:DEPENDENCIES_SHOWN], limit=DEPENDENCIES_SHOWN, omit_values=True
     )
     for other in shown:
-        # Only failed tasks have an origin.
-        state = "failed" if other.origin else task_state(other, now_ms)
+        state = task_state(other, now_ms)
         yield "  " * level + printable(f"{other.id}  {other.queue}  {state}")
         yield from _dependency_lines(client, other, now_ms, level + 1)
     if more := len(task.after) - len(shown):

@@ -144,13 +144,14 @@ def command(
             _delete(invocation, client, filters)
             return
         page = client.search_history(**filters)
+        if action == "run" and (page.records or filters.keys() <= {"id", "limit"}):
+            _run_again(invocation, client, id_, page)
+            return
         if id_ and not page.records:
             raise click.ClickException(
                 f"the history has no record of {id_}; if it has not ended: raftq get {id_}"
             )
-        if action == "run":
-            _run_again(invocation, client, page.records[0])
-        elif id_ and invocation.printer.fmt == "table":
+        if id_ and invocation.printer.fmt == "table":
             click.echo("\n\n".join("\n".join(_details(record)) for record in page.records))
         else:
             invocation.printer.rows(_RECORDS, page.records)
@@ -179,20 +180,19 @@ def say_what_is_missing(invocation: Invocation, page: "HistoryPage | WorkflowPag
         invocation.say(f"records {period} may be missing: {_GAP_REASONS[gap.reason]}")
 
 
-def _run_again(invocation: Invocation, client: "Client", record: "HistoryRecord") -> None:
+def _run_again(invocation: Invocation, client: "Client", id_: str, page: "HistoryPage") -> None:
     from raftq.cli.workflow_details import repeated_steps
 
-    if record.steps:  # a workflow, as with ``raftq fork --step 1``
-        invocation.say(repeated_steps(enumerate([it.name or it.kind for it in record.steps], 1)))
+    steps = page.records[0].steps if page.records else ()
+    if steps:  # a workflow, as with ``raftq fork --step 1``
+        invocation.say(repeated_steps(enumerate([it.name or it.kind for it in steps], 1)))
         if not invocation.dry_run:
-            invocation.confirm(f"Run {record.id} again from step 1?")
-    if invocation.dry_run:
-        record.as_insert()  # raises if it cannot run again
-        invocation.say(
-            f"dry run, nothing was changed: would enqueue {record.id} in {record.queue} again"
-        )
+            invocation.confirm(f"Run {id_} again from step 1?")
+    key = invocation.idempotency_key
+    if new_id := client.run_again(id_, dry_run=invocation.dry_run, idempotency_key=key):
+        click.echo(new_id)
     else:
-        click.echo(client.run_again(record, idempotency_key=invocation.idempotency_key).id)
+        invocation.say(f"dry run, nothing was changed: would enqueue {id_} again")
 
 
 def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -> None:

@@ -162,18 +162,14 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
 @click.command("run", cls=Verb, examples=("raftq schedules run /shop/report",))
 @click.argument("name", metavar="ID|JOB")
 @dry_run_option
-@table_options
 @connection_options
 @click.pass_obj
 def run_now(invocation: Invocation, name: str) -> None:
-    """Enqueue the job of a schedule now, even if it is paused. The next run keeps its time.
+    """Enqueue the job of a schedule now, even if it is paused, and print its id. The next run keeps its time.
 
     JOB is /APP/FUNCTION, if it has one schedule. A schedule without overlap refuses while its last job is unfinished.
     """
-    from msgspec.structs import replace
-
-    from raftq.cli import columns
-    from raftq.jobs.scheduling.scheduler import check_destination, read_schedule
+    from raftq.jobs.scheduling.scheduler import read_schedule
 
     with invocation.client() as client:
         tasks = _read_schedules(invocation, client, "")
@@ -181,18 +177,8 @@ def run_now(invocation: Invocation, name: str) -> None:
         _refuse_unknown(set() if tasks else {name})
         if len(tasks) > 1:
             raise click.UsageError(f"{name} has {len(tasks)} schedules: give the id of one.")
-        task, schedule, now_ms = tasks[0], read_schedule(tasks[0]), client.time()
-        check_destination(task, schedule)
-        job, changes = replace(schedule, due=now_ms).job(now_ms), []
-        assert job is not None  # a run that is due now has not expired
-        if not schedule.overlap:
-            last = client.tasks(id=schedule.last_job) if schedule.last_job else []
-            if any(it.queue == schedule.queue for it in last):
-                raise click.UsageError(f"The last run, {schedule.last_job}, has not ended.")
-            updated = replace(schedule, last_job=job.id or "")
-            changes.append(task.change(value=updated.value(), at=task.at))
-        result = client.modify(inserts=[job], changes=changes, dry_run=invocation.dry_run)
-        invocation.printer.rows(columns.TASKS, result.inserted, now_ms=now_ms)
+        if id_ := client.run_again(tasks[0].id, dry_run=invocation.dry_run):
+            click.echo(id_)
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")
 

@@ -35,6 +35,7 @@ from raftq.jobs.job_state import has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
+from raftq.wire.jobs import ScheduledJob
 from raftq.worker.exceptions import Reject
 from raftq.worker.outages import through_outages
 
@@ -46,19 +47,15 @@ _JOB_ID_BYTES: Final = 10
 _log: Final = logging.getLogger("raftq.worker")
 
 
-class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
     """The value of a schedule's task. Any program can insert one: it needs ``queue`` and ``schedule``."""
 
-    queue: str
-    """The queue into which the jobs are inserted."""
     schedule: str
     timezone: str = "UTC"
     arguments: dict[str, Any] = {}
     jitter_ms: int = 0
     start: int | None = None
     end: int | None = None
-    overlap: bool = True
-    expires_ms: int | None = None
     in_code: bool = False
     """Whether the schedule comes from ``@app.job``, as opposed to being inserted by another program."""
     unused_since: int | None = None
@@ -68,7 +65,6 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     paused: bool = False
     due: int | None = None
     """The time of the next run, in ms since the epoch; None if a worker has yet to calculate it."""
-    last_job: str = ""  # the id of the job of the last run
 
     def parse(self) -> Schedule:
         """Return the parsed schedule. Raise ValueError if it is invalid."""
@@ -135,15 +131,6 @@ def read_schedule(task: Task) -> ScheduleTask:
     return schedule
 
 
-def check_destination(task: Task, schedule: ScheduleTask) -> None:
-    """Raise InvalidRequest if a schedule enqueues outside its app's path, where its author may not be allowed to."""
-    path = task.queue.removesuffix(SCHEDULES)
-    if not schedule.queue.startswith(f"{path}/"):
-        raise InvalidRequest(
-            f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
-        )
-
-
 def schedules_queue(path: str) -> str:
     """Return the name of the queue with an app's schedules."""
     return f"{path}{SCHEDULES}"
@@ -184,9 +171,10 @@ class ScheduleRunner:
         """
         try:
             schedule = read_schedule(task)
-            check_destination(task, schedule)
         except InvalidRequest as error:
             raise Reject(str(error)) from error
+        if problem := schedule.problem_in(task.queue):
+            raise Reject(problem)
         is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._defined
         orphaned_since = (schedule.orphaned_since or task.modified) if is_orphaned else None
         schedule = replace(schedule, orphaned_since=orphaned_since)

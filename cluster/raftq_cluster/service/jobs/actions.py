@@ -43,7 +43,6 @@ MAX_TRIES: Final = 20  # for a task that keeps changing
 PAGE_TASKS: Final = 250  # few, because the journal of each workflow may have to be read
 _BATCH_BYTES: Final = 2**20  # of new values; a batch is submitted when it has them
 _KEY_BYTES: Final = 16
-_IMPOSSIBLE_VERSION: Final = 2**31 - 1
 _NO_TASK: Final = "-"  # stands for the id if no task has a key
 # Refusals that concern one task. The last two fail the whole request, unless it has changed another task.
 _TASK_ERRORS: Final = ("invalid", "too_large", "forbidden", "store_full")
@@ -269,8 +268,7 @@ class _Action(ABC):
         return blake2b(json.encode([key, step.name, attempt]), digest_size=_KEY_BYTES).hexdigest()
 
     def _operation_of(self, step: _Step, key: str) -> op.Modify:
-        probe = wire.Target(id=step.plan.result.id or _NO_TASK, version=_IMPOSSIBLE_VERSION)
-        document = step.plan.modification or wire.ModifyRequest(depends=[probe])
+        document = step.plan.modification or rules.probe(step.plan.result.id or _NO_TASK)
         operation = requests.modify_of(self._client, document, "json")
         if not key:
             return operation

@@ -16,6 +16,7 @@ from raftq.wire.workflows import failed_child_refusal
 from raftq_cluster.core.tables.task_state import role_of, work_queue_of
 from raftq_cluster.service.protocol.jobs import without_outcome
 
+_IMPOSSIBLE_VERSION: Final = 2**31 - 1
 _PROXY: Final = ".proxy"
 _MAX_CLAIMANT_BYTES: Final = 64
 _STATE_TEXTS: Final = {
@@ -41,6 +42,11 @@ def unchanged(id_: str, why: str) -> Plan:
 def refused(id_: str, detail: str, *, needs_fork: bool = False) -> Plan:
     """Return the plan to refuse the action on a task."""
     return Plan(api.ActionResult(id=id_, outcome="refused", detail=detail, needs_fork=needs_fork))
+
+
+def probe(id_: str) -> wire.ModifyRequest:
+    """Return a modification that cannot succeed. With an idempotency key, it finds the outcome of an earlier request."""
+    return wire.ModifyRequest(depends=[wire.Target(id=id_, version=_IMPOSSIBLE_VERSION)])
 
 
 def function_of(task: wire.Task) -> str:

@@ -32,7 +32,7 @@ const isName = (text, maxBytes) =>
 
 // Parses a task of /APP/schedules; null if it is malformed. The value is untrusted.
 export function parseSchedule({ value }) {
-  const { queue, schedule: rule, timezone, last_job: lastJob, arguments: args, paused, unused_since: unused } = value ?? {}
+  const { queue, schedule: rule, timezone, last_job: lastJob, paused, unused_since: unused } = value ?? {}
   if (!isName(queue, 256) || typeof rule !== 'string' || !rule) return null
   return {
     queue,
@@ -40,7 +40,6 @@ export function parseSchedule({ value }) {
     rule: rule.slice(0, MAX_RULE),
     timezone: typeof timezone === 'string' ? timezone.slice(0, MAX_RULE) : '',
     lastJob: isName(lastJob, 64) ? lastJob : null,
-    args: args ?? {},
     isPaused: !!(paused || unused),
   }
 }

@@ -5,7 +5,8 @@ import { queue as queueName, state } from '../lib/icons.js'
 import { button, details, pageHeader, section, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
 import { runAction } from '../lib/progress.js'
-import { ApiError, modify } from '../lib/api.js'
+import { runAgain } from '../lib/actions.js'
+import { ApiError } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
 import { historyPage, recordPage, taskPage } from '../lib/routes.js'
@@ -108,14 +109,13 @@ class Record extends Page {
   }
 
   view({ record, others }) {
-    const canRun = !record.truncated?.some((name) => name === 'value' || name === 'headers') && !record.parents
     return html`
       ${pageHeader({
         breadcrumb: record.is_workflow ? workflowBreadcrumb(record.queue) : html`<a href="${historyPage({})}">History</a><span>/</span>
           <a href="${historyPage({ queue: record.queue })}">${record.queue}</a>`,
         title: html`${functionOf(record)} <span class="id">${(record.is_workflow && record.key) || record.id}</span>`,
         message: summary(record),
-        actions: canRun && button('runAgain', 'Run again', { key: 'r', requires: `insert:${record.queue}` }),
+        actions: button('runAgain', 'Run again', { key: 'r', requires: `insert:${record.queue}` }),
       })}
       ${record.is_workflow ? this.workflowView(record, others) : this.jobView(record, others)}`
   }
@@ -162,20 +162,18 @@ class Record extends Page {
 
   async runAgain() {
     const { record } = this.data
-    const { queue, value, value_b64: bytes, group, priority, headers } = record
     const command = this.command('--run-again')
     const confirmed = await openDialog({
       title: `Run ${functionOf(record)} again?`,
       message: record.steps?.length > 0
-        ? `This starts a new workflow, without a key. ${runAgainMessage(record.steps, 1)}`
-        : 'This enqueues a new job with the same arguments, and without a key. It repeats all of the work.',
+        ? `This starts a new workflow. ${runAgainMessage(record.steps, 1)}`
+        : 'This enqueues a new job with the same arguments. It repeats all of the work.',
       commands: () => [command],
       submit: 'Run again',
     })
     if (!confirmed) return
-    const put = () => modify({ inserts: [{ queue, value, value_b64: bytes, group, priority, headers }] })
-    const response = await runAction(put, ({ inserted: [task] }) => `Enqueued as ${task.id}`, command)
-    if (response) location.href = taskPage(response.inserted[0].id)
+    const job = await runAction(() => runAgain(record.id), ({ id }) => `Enqueued as ${id}`, command)
+    if (job) location.href = taskPage(job.id)
   }
 }
 

@@ -4,7 +4,8 @@ import { formatDuration, formatTime, line, valuePreview, zone } from '../lib/for
 import { state } from '../lib/icons.js'
 import { button, pageHeader, table } from '../lib/components.js'
 import { runAction } from '../lib/progress.js'
-import { modify, read, SHORT_VALUES } from '../lib/api.js'
+import { runAgain } from '../lib/actions.js'
+import { read, SHORT_VALUES } from '../lib/api.js'
 import { now, queues } from '../lib/cluster.js'
 import { durationOf, recordsOrNone, stateMark } from '../lib/history.js'
 import { runs, RUNS } from '../lib/sparklines.js'
@@ -19,6 +20,7 @@ const COLUMNS = [
 
 const LATE_MS = 10_000
 const MAX_ROWS = 50
+const MAX_ERROR = 200 // characters
 const EXAMPLE = '@app.job(schedule="0 3 * * *", timezone="Europe/Berlin")\ndef nightly_report() -> None: ...'
 
 const isInterval = ({ rule }) => /^(\d+[a-z]+)+$/.test(rule)
@@ -30,30 +32,32 @@ function lastOf({ lastJob: id }, jobs, records) {
   const state = job?.state
   const record = records.find((each) => each.id === id && (!job || each.state === state))
   if (record) return { record, state: record.state }
-  return id && { job, state: state ?? 'ended' }
+  return id && { job, state: state ?? 'ended', isFailing: !!job?.err && !job.cancelled && state !== 'failed' }
 }
-const LABELS = { failed: 'failed' }
+
+const markOf = (last) => (last.isFailing ? state('failed', 'failing') : state(last.state, last.state === 'failed' ? 'failed' : undefined))
 
 function lastRun({ last }) {
   if (!last) return html`<span class="note">never</span>`
-  const { job, record, state: name } = last
+  const { job, record } = last
   if (record) {
     return html`<a class="above" href="${recordPage(record)}">${stateMark(record)}</a>
       <p class="note">${formatTime(record.ended, now())}${durationOf(record) && `, took ${durationOf(record)}`}</p>`
   }
-  const mark = state(name, LABELS[name])
+  const mark = markOf(last)
   return job ? html`<a class="above" href="${taskPage(job.id)}">${mark}</a>
-    <p class="note">started ${formatTime(job.created, now())}</p>` : mark
+    <p class="note">started ${formatTime(job.created, now())}${job.err && `: ${job.err.split('\n')[0].slice(0, MAX_ERROR)}`}</p>` : mark
 }
 
 const row = (each) => {
-  const { task, schedule, records, last } = each
+  const { task, schedule, last } = each
+  const records = last?.isFailing ? [{ state: 'failed' }, ...each.records].slice(0, RUNS) : each.records
   return html`
   <tr>
     <td class="name">
       <a class="row-link" href="${taskPage(task.id)}"><b>${schedule.name}</b></a>
       <p class="note under">${expressionOf(schedule)}</p>
-      ${last && html`<p class="note under">${state(last.state, LABELS[last.state])}</p>`}
+      ${last && html`<p class="note under">${markOf(last)}</p>`}
       <p class="note wide"><a class="above" href="${queuePage(schedule.queue)}">${schedule.queue}</a></p>
     </td>
     <td class="wide">${expressionOf(schedule)}${!isInterval(schedule) && html`<p class="note">${schedule.timezone}</p>`}</td>
@@ -86,11 +90,12 @@ function headline(all) {
     const who = late.length === 1 ? `${late[0].schedule.name} is` : `${late.length} schedules are`
     return { title: `${who} overdue`, message: 'An app’s workers run its schedules. Check that one is running.' }
   }
-  const failed = all.filter(({ last }) => last?.state === 'failed')
+  const failed = all.filter(({ last }) => last?.state === 'failed' || last?.isFailing)
   if (failed.length) {
-    const [{ task, schedule }] = failed
+    const [{ task, schedule, last }] = failed
+    const how = last.isFailing ? 'is failing' : 'failed on the last run'
     return {
-      title: `${failed.length === 1 ? schedule.name : `${failed.length} schedules`} failed on the last run`,
+      title: failed.length === 1 ? `${schedule.name} ${how}` : `${failed.length} schedules are failing`,
       message: schedule.isPaused ? 'Schedules are paused.' : html`<b>${schedule.name}</b> ${when(task)}.`,
     }
   }
@@ -137,10 +142,8 @@ class Schedules extends Page {
   }
 
   async run({ value: id }) {
-    const { schedule: { queue, name, args } } = this.data.all.find(({ task }) => task.id === id)
-    const put = () => modify({ inserts: [{ queue, value: args }] })
-    await runAction(put, ({ inserted: [task] }) => `${name} enqueued as ${task.id}`,
-      line('raftq put', [queue, JSON.stringify(args)]))
+    const { schedule: { name } } = this.data.all.find(({ task }) => task.id === id)
+    await runAction(() => runAgain(id), (job) => `${name} enqueued as ${job.id}`, line('raftq schedules run', [id]))
   }
 }
 

@@ -6,7 +6,7 @@ import {
 import { icon, state as mark } from '../lib/icons.js'
 import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
 import { checkValue, openDialog, valueField, valueOf } from '../lib/dialog.js'
-import { cancel, describe, requeue } from '../lib/actions.js'
+import { cancel, describe, requeue, runAgain } from '../lib/actions.js'
 import { move, remove, retryTasks } from '../lib/bulk.js'
 import { runAction } from '../lib/progress.js'
 import '../lib/output.js'
@@ -346,15 +346,10 @@ class Task extends Page {
       `raftq modify - <<< ${shellQuote(JSON.stringify({ changes: [{ id, version, delay_ms: 0 }] }))}`))
   }
 
-  // Like enqueue with rerun=True: a new task takes the key.
   rerun() {
-    const { task: { value, value_b64, headers, key }, base } = this.data
-    const named = value_b64 === undefined && argumentsOf(value)
-    const plain = named ? Object.fromEntries(named) : value
-    const insert = value_b64 === undefined ? { queue: base, value: plain } : { queue: base, value_b64 }
-    const put = () => modify({ inserts: [{ ...insert, headers, ...key && { key, if_key_exists: 'replace' } }] })
-    return this.perform(runAction(put, ({ inserted: [task] }) => `${task.id} enqueued with the same value`,
-      line('raftq put', [base, JSON.stringify(plain ?? value_b64)], key && `--task-key ${shellQuote(key)} --rerun`)))
+    const { id } = this.data.task
+    return this.perform(runAction(() => runAgain(id), (job) => `${job.id} enqueued with the same value`,
+      `raftq history --id ${shellQuote(id)} --run-again`))
   }
 
   async cancel() {

@@ -1,0 +1,144 @@
+"""Carry out the verb ``run_again``: enqueue a new job like a kept task or a record of the history, or run a schedule now.
+
+It reads and modifies with the client's own permissions. The fingerprint is that of the request, so a retry gets the first
+outcome even if its source has changed or is gone.
+"""
+
+from hashlib import blake2b
+from typing import Any, Final
+
+from msgspec import UNSET, MsgspecError, Raw, json
+from msgspec.structs import replace
+
+from raftq.wire import documents as wire
+from raftq.wire import jobs as api
+from raftq.wire.formats import Format
+from raftq.wire.history import Record, SearchRequest
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from raftq_cluster.core.tables.task_state import role_of
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.jobs import rules
+from raftq_cluster.service.jobs.listing import Call
+from raftq_cluster.service.names import check_id
+from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.jobs import fields_of
+from raftq_cluster.service.protocol.long_replies import compute
+from raftq_cluster.service.refusals import Refusal
+
+_HEADER: Final = "#"
+_HAS_JOBS: Final = "its arguments include other jobs"
+
+
+async def run_again(
+    call: Call, client: ServiceApi, request: api.RunAgainRequest, _: Format
+) -> tuple[int, api.RunAgainReply]:
+    """Enqueue the new job. Raises ``Refusal``."""
+    check_id(request.id)
+    refusal = None
+    try:
+        document = await _modification(call, client, request.id)
+    except Refusal as error:
+        if request.dry_run or not request.idempotency_key or error.problem().retryable:
+            raise
+        refusal, document = error, rules.probe(request.id)  # this may be a retry
+    document = replace(document, claimant=request.claimant, dry_run=request.dry_run)
+    if request.dry_run:
+        index, _reply = await call(client, "modify", document, "json")
+        return index, api.RunAgainReply(id="", queue=document.inserts[0].queue)
+    operation = requests.modify_of(
+        client, replace(document, idempotency_key=request.idempotency_key), "json"
+    )
+    if request.idempotency_key:
+        fingerprint = blake2b(json.encode(request), digest_size=FINGERPRINT_BYTES).digest()
+        operation = op.with_header(operation, fingerprint=fingerprint)
+    index, (outcome,) = await client.run([operation])
+    if refusal is not None and isinstance(outcome, Refused) and outcome.code == "dependency":
+        raise refusal
+    (task,) = responses.render_modify(index, outcome, "json").inserted
+    return index, api.RunAgainReply(id=task.id, queue=task.queue)
+
+
+async def _modification(call: Call, client: ServiceApi, id_: str) -> wire.ModifyRequest:
+    async def ask(verb: str, document: wire.Document) -> Any:
+        return (await call(client, verb, document, "json"))[1]
+
+    task = next(iter((await ask("tasks", wire.TasksRequest(id=[id_]))).tasks), None)
+    if task is not None and role_of(task.queue) == "schedules":
+        schedule = _schedule_of(task)
+        if schedule.last_job and not schedule.overlap:
+            last = wire.TasksRequest(queue=schedule.queue, id=[schedule.last_job], omit_values=True)
+            if (await ask("tasks", last)).tasks:
+                raise Refusal("invalid", f"the last run, {schedule.last_job}, has not ended")
+        return _run_of(task, schedule, client.new_id())
+    if task is not None and rules.has_ended(task):
+        insert = await compute(client, len(task.value or b""), lambda: _like_task(task))
+        return wire.ModifyRequest(inserts=[insert])
+    for record in (await ask("search_history", SearchRequest(id=id_, limit=1))).records:
+        return wire.ModifyRequest(inserts=[_like_record(record)])
+    if task is not None:
+        raise _cannot_run(id_, f"it is {task.state}, and the history has no record of it")
+    raise Refusal("task_not_found", f"there is no task {id_}, and no record of it in the history")
+
+
+def _cannot_run(id_: str, why: str) -> Refusal:
+    return Refusal("invalid", f"{id_} cannot run again: {why}")
+
+
+def _like(source: wire.Task | Record, queue: str) -> wire.Insert:
+    return wire.Insert(
+        queue=queue,
+        value=source.value,
+        value_b64=source.value_b64,
+        group=source.group or "",
+        priority=source.priority,
+        headers=source.headers or {},
+    )
+
+
+def _like_task(task: wire.Task) -> wire.Insert:
+    insert = _like(task, rules.function_of(task))
+    if role_of(insert.queue) == "done":
+        raise _cannot_run(task.id, f"{task.queue} belongs to no function")
+    arguments = fields_of(task.value or b"")
+    if header := fields_of(arguments.pop(_HEADER, b"")):
+        if "jobs" in header:
+            raise _cannot_run(task.id, _HAS_JOBS)
+        zones = {_HEADER: {"zones": header["zones"]}} if "zones" in header else {}
+        insert.value = Raw(json.encode(arguments | zones))
+    if task.key and not task.replaced:
+        insert.key, insert.if_key_exists = task.key, "replace"
+    return insert
+
+
+def _like_record(record: Record) -> wire.Insert:
+    if "value" in record.truncated or "headers" in record.truncated:
+        raise _cannot_run(record.id, "its arguments or headers were not recorded in full")
+    if record.parents:
+        raise _cannot_run(record.id, _HAS_JOBS)
+    return _like(record, record.queue)
+
+
+def _schedule_of(task: wire.Task) -> api.ScheduledJob:
+    try:
+        schedule = json.decode(task.value or b"", type=api.ScheduledJob)
+    except MsgspecError as error:
+        raise Refusal("invalid", f"the schedule {task.id} cannot run: {error}") from None
+    if problem := schedule.problem_in(task.queue):
+        raise Refusal("invalid", problem)
+    return schedule
+
+
+def _run_of(task: wire.Task, schedule: api.ScheduledJob, id_: str) -> wire.ModifyRequest:
+    """Without overlap, the schedule's version keeps two runs from starting together. Its time stays the same."""
+    fields = fields_of(task.value or b"")
+    job = wire.Insert(
+        queue=schedule.queue,
+        id=id_,
+        value=fields.get("arguments", Raw(b"{}")),
+        expires_ms=schedule.expires_ms or UNSET,
+    )
+    value = Raw(json.encode({**fields, "last_job": id_}))
+    change = wire.Change(id=task.id, version=task.version, value=value)
+    return wire.ModifyRequest(inserts=[job], changes=[] if schedule.overlap else [change])

@@ -1,0 +1,44 @@
+"""The dashboard's buttons that run a job again follow the node's rules, in a real browser."""
+
+from playwright.sync_api import expect
+from tests.support.apps.web_shop import Shop
+
+from raftq import Insert
+
+
+def rerun(shop: Shop, insert: Insert):
+    (task,) = shop.client.put_many([insert])
+    shop.client.modify(changes=[task.change(queue=f"{insert.queue}/done/gc=0", delay="1h")])
+    page = shop.open(f"task.html?id={task.id}")
+    page.get_by_role("button", name="Rerun").click()
+    return page.get_by_role("status").last
+
+
+def test_rerun_keeps_group_priority_and_time_zones(shop: Shop) -> None:
+    header = {"zones": [[["at"], "Europe/Berlin"]]}
+    value = {"at": "2027-01-10T12:00:00+01:00", "#": header | {"result": 1}}
+    insert = Insert("/again/remind", value, group="acme", priority=9)
+    expect(rerun(shop, insert)).to_contain_text("enqueued")
+    (again,) = shop.client.tasks(insert.queue)
+    assert (again.group, again.priority, again.value) == ("acme", 9, value | {"#": header})
+
+
+def test_rerun_refuses_job_among_the_arguments(shop: Shop) -> None:
+    insert = Insert("/again/total", {"x": "a", "#": {"jobs": ["a"]}})
+    expect(rerun(shop, insert)).to_contain_text("include other jobs")
+    assert shop.client.tasks(insert.queue) == []
+
+
+def test_run_now_does_not_overlap_and_shows_failing_run(shop: Shop) -> None:
+    schedule = {"queue": "/again/billing", "schedule": "0 3 1 6 *", "overlap": False}
+    shop.client.put("/again/schedules", schedule, delay="1h")
+    page = shop.open("schedules.html")
+    row = page.get_by_role("row", name="billing")
+    for told in ("enqueued", "has not ended"):
+        row.get_by_role("button", name="Run now").click()
+        expect(page.get_by_role("status").last).to_contain_text(told)
+    (job,) = shop.client.tasks("/again/billing")
+    shop.client.modify(changes=[job.change(attempt=1, err="OSError: no database")])
+    shop.client.claim("/again/billing")
+    expect(row).to_contain_text("OSError: no database")
+    expect(page.locator("h1")).to_have_text("billing is failing")
