@@ -68,14 +68,14 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     shop.client.put(order.queue, {"customer": HOSTILE})
     failed = shop.client.put(order.queue, {"customer": "nobody"})
 
-    page = shop.open("approvals.html")
+    page = shop.open("workflows.html?signal=*")
     dialog, summary = page.get_by_role("dialog"), page.locator(".summary")
-    expect(page.locator(".approvals tbody tr")).to_contain_text(["customer="])
+    expect(page.locator("table.workflows tbody tr")).to_contain_text(["customer="])
     assert Axe().run(page).response["violations"] == []
-    address = page.locator(".approvals td a").get_attribute("href")
+    address = page.locator("table.workflows td a").get_attribute("href")
     page.get_by_role("button", name="Send approved").click()
     dialog.get_by_role("button", name="Send signal").click()
-    expect(page.locator("h1")).to_have_text("No workflows are waiting for a signal")
+    expect(page.locator("h1")).to_have_text("No workflows found")
 
     page.goto(f"{shop.node.http_url}/ui/{address}")
     expect(summary).to_contain_text("finished")

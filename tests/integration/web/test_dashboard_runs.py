@@ -67,7 +67,7 @@ def start(shop: Shop, key: str, group: str, pages: int) -> str:
 
 def test_workflow_page_collapses_map_and_reports_dropped_signal(shop: Shop) -> None:
     id_ = start(shop, "contract-7", "acme", pages=12)
-    page = shop.open("approvals.html")
+    page = shop.open("workflows.html?signal=approval&key_prefix=contract")
     dialog, rows = page.get_by_role("dialog"), page.locator("rq-workflow-timeline > ol > li")
     page.get_by_role("button", name="Send approval").click()
     expect(dialog).to_contain_text("end of the draft")
@@ -98,6 +98,18 @@ def test_workflow_page_collapses_map_and_reports_dropped_signal(shop: Shop) -> N
     page.locator(".children").get_by_role("link").first.click()
     expect(page.locator(".details").get_by_role("link", name=id_)).to_be_visible()
     assert shop.errors_but_not_found() == []
+
+
+def test_signal_button_with_long_name_stays_in_the_window(shop: Shop) -> None:
+    shop.client.put_many([raftq.Insert("/long/name", {}, kind="workflow")])
+    (task,) = shop.client.claim("/long/name")
+    waits = {"signals": ["s" * 80, "t" * 80]}
+    shop.client.modify(changes=[task.change(delay="1h", suspend=True, status=waits)])
+    page = shop.open("workflows.html?signal=*")
+    page.set_viewport_size({"width": 1280, "height": 800})
+    box = page.get_by_role("button", name="Send ttt").bounding_box()
+    assert box is not None
+    assert box["x"] + box["width"] <= 1280
 
 
 def test_workflows_page_filters_runs_and_palette_finds_key(shop: Shop) -> None:

@@ -31,7 +31,6 @@ const SHAPES = {
   queues: line('M2 4h12M2 8h12M2 12h7'),
   workflows: line('M2 3.5h5M5 8h6M9 12.5h5'),
   schedules: ring + line('M8 5v3l2 1.4'),
-  approvals: line('M5.5 3H3.2v11h9.6V3h-2.3M5.5 2h5v2.4h-5zM5.7 9.2l1.7 1.7 3-3.3'),
   history: line('M2.6 6.4A5.7 5.7 0 1 1 2.4 9M2.2 3v3.6h3.6M8 5.4V8l2 1.4'),
   workers: line('M2.5 3h11v7h-11zM5.5 13h5M8 10v3'),
   cluster: line('M8 2.2v4M8 6.2 3.4 11M8 6.2l4.6 4.8') + dot(8, 3) + dot(3.2, 12) + dot(12.8, 12),

@@ -4,7 +4,6 @@ export const PAGES = [
   ['queues', 'Queues', 'q'],
   ['workflows', 'Workflows', 'l'],
   ['failed', 'Failed', 'f'],
-  ['approvals', 'Approvals', 'a'],
   ['history', 'History', 'h'],
   ['schedules', 'Schedules', 's'],
   ['workers', 'Workers', 'w'],

@@ -11,6 +11,8 @@ import { exampleOf } from './schema.js'
 import { time } from './steps.js'
 import { progressOf, statusOf, workflowOf } from './workflow-list.js'
 
+const MAX_LABEL = 24 // characters of a name on a button; the dialog shows all
+
 const WAIT_MS = 10_000 // less than the timeout of a request
 const MAX_SHOWN = 50 // the newest
 const MAX_VALUE = 500 // characters
@@ -31,7 +33,7 @@ export const signalsSection = (signals, json) => section('Signals',
 // The action `signal` gets the button's value: the workflow's id and the signal's name, as JSON.
 export const signalButtons = ({ id, workflow, waits: { signals = [] } = {} }, kind = '') => signals.map((name) => {
   const requires = [`change:${workflow}`, `signal:${workflow}`].some((each) => !missing(each)) ? '' : `signal:${workflow}:${name}`
-  return button('signal', `Send ${name}`, { kind, requires, value: JSON.stringify([id, name]) })
+  return button('signal', `Send ${name.length > MAX_LABEL ? `${name.slice(0, MAX_LABEL)}…` : name}`, { kind, requires, value: JSON.stringify([id, name]) })
 })
 
 const outcomeOf = (name, { id, state: fate, reason }) => ({

@@ -44,20 +44,22 @@ export function progressOf({ progress = null }) {
 
 const MAX_LINE = 300 // characters
 
-export const progressLine = ({ progress = null }) => progress !== null
+const progressLine = ({ progress = null }) => progress !== null
   && (argumentsOf(progress)?.map(([name, value]) => `${name}: ${textOf(value)}`).join(', ') ?? textOf(progress)).slice(0, MAX_LINE)
 
-export const workflowCell = (workflow) => html`
+const workflowCell = (workflow) => html`
   <td class="name"><a class="row-link" href="${workflowPage(workflow)}">${queueName(workflow.workflow)}</a>
     <p class="note"><span class="id">${workflow.key || workflow.id}</span>${workflow.group && `, group ${workflow.group}`}</p></td>`
 
 const COLUMNS = [['Workflow'], ['Status'], ['Arguments', 'wide optional'], ['Started', 'n'], ['Duration', 'n wide']]
 
-export const workflowTable = (workflows) => table('workflows cards', COLUMNS, workflows.map((workflow) => html`
+// `buttonsOf` returns the buttons of a workflow that waits for a signal.
+export const workflowTable = (workflows, buttonsOf) => table('workflows cards', COLUMNS, workflows.map((workflow) => html`
   <tr>
     ${workflowCell(workflow)}
     <td class="fill">${statusOf(workflow)}
-      ${!workflow.ended && progressLine(workflow) && html`<p class="note">${progressLine(workflow)}</p>`}</td>
+      ${!workflow.ended && progressLine(workflow) && html`<p class="note">${progressLine(workflow)}</p>`}
+      ${buttonsOf && workflow.waits?.signals?.length > 0 && html`<div class="actions above">${buttonsOf(workflow)}</div>`}</td>
     <td class="wide optional clip arguments"><code>${valuePreview({ value: workflow.arguments })}</code></td>
     <td class="n corner">${formatTime(workflow.created, now())}</td>
     <td class="n wide ${!workflow.ended && 'none'}">${formatElapsed((workflow.ended || now()) - workflow.created)}</td>

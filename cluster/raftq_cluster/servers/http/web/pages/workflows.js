@@ -6,14 +6,15 @@ import { empty, pageHeader } from '../lib/components.js'
 import { queues } from '../lib/cluster.js'
 import { gapNotices } from '../lib/history.js'
 import { workflowsPage } from '../lib/routes.js'
+import { sendSignal, signalButtons } from '../lib/signals.js'
 import { listWorkflows, workflowTable } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
 const LIVE = ['running', 'suspended', 'retrying', 'waiting', 'scheduled', 'blocked']
 const STATES = [...LIVE, 'failed', 'finished', 'cancelled']
-const FIELDS = ['key_prefix', 'workflow', 'group', 'state']
-const FLAGS = { key_prefix: '--key-prefix', group: '--group', state: '--state' }
+const FIELDS = ['key_prefix', 'workflow', 'group', 'signal', 'state']
+const FLAGS = { key_prefix: '--key-prefix', group: '--group', signal: '--signal', state: '--state' }
 
 const form = (filters, functions) => html`
   <form class="filters history-search" role="search">
@@ -22,6 +23,7 @@ const form = (filters, functions) => html`
       <input type="text" name="workflow" value="${filters.workflow}" list="functions" placeholder="all"></label>
     <datalist id="functions">${functions.slice(0, MAX_ROWS).map(({ name }) => html`<option value="${name}"></option>`)}</datalist>
     <label class="field">Group<input type="text" name="group" value="${filters.group}" placeholder="all"></label>
+    <label class="field">Awaited signal<input type="text" name="signal" value="${filters.signal}" placeholder="* for any"></label>
     <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
       <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
     <button class="primary" type="submit">Search</button>
@@ -66,15 +68,22 @@ class Workflows extends Page {
       ${pageHeader({
         title: isFiltered ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found` : `${counted(live)} in progress`,
         message: html`${!isFiltered && counts.length > 0 && html`${counts}. `}Live and ended workflows, newest first.`,
-        actions: html`<a class="button" href="approvals.html">Approvals</a>`,
+        actions: !this.filters.signal
+          && html`<a class="button" href="${workflowsPage({ ...this.filters, signal: '*' })}">Waiting for a signal</a>`,
       })}
       ${form(this.filters, functions)}
       <div>${gapNotices(gaps)}</div>
-      ${workflows.length ? workflowTable(workflows) : this.nothing(isFiltered, next, refusal)}
+      ${workflows.length ? workflowTable(workflows, signalButtons) : this.nothing(isFiltered, next, refusal)}
       <div class="foot commands">
         ${next && html`<p><a class="button" href="${workflowsPage({ ...this.filters, cursor: next })}">Older workflows</a></p>`}
         <rq-command line="${commandOf(this.filters)}"></rq-command>
       </div>`
+  }
+
+  async signal({ value }) {
+    const [id, name] = JSON.parse(value)
+    await sendSignal(this.data.workflows.find((workflow) => workflow.id === id), name)
+    await this.refresh()
   }
 
   nothing(isFiltered, next, refusal) {
