@@ -177,7 +177,10 @@ async def test_journal_readers_leave_long_journal_to_a_thread() -> None:
 async def test_timeline_is_truncated_at_its_budget_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq_cluster.service.protocol.timelines.MAX_ROWS", 3)
     events = [["signal", "a", 1], ["crashed", 1]] * 5
-    report = await report_of([START | {"out": [STEP] * 5}, {"t": 1, "in": events}])
+    commands = [*[STEP] * 3, ["job", "/j", 0, "", "", 0, 1], ["timer", "", 9, "signal b"]]
+    first = START | {"out": commands, "waiting": [["b"]]}
+    report = await report_of([first, {"t": 2, "in": [*events, ["done", 4]]}])
+    assert (report.maps[0].slowest, report.signal_waits[0].timer) == (0, 0)
     counts = len(report.steps), len(report.signals), len(report.steps[0].retries)
     assert (counts, report.truncated) == ((3, 3, 3), True)
 

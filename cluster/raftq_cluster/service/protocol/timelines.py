@@ -39,6 +39,10 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int) -> None:
         step.arguments, step.result = budget.value(step.arguments), budget.value(step.result)
         step.retries = budget.rows(step.retries, retries_left)
         retries_left -= len(step.retries)
+    for map_ in workflow.maps:  # no row refers to a step that was left out
+        map_.slowest = map_.slowest if map_.slowest <= MAX_ROWS else 0
+    for wait in workflow.signal_waits:
+        wait.timer = wait.timer if wait.timer <= MAX_ROWS else 0
     for signal in workflow.signals:
         signal.value = budget.value(signal.value)
 
