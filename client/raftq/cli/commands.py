@@ -23,38 +23,39 @@ class Entry(NamedTuple):
 
 
 VERBS: Final[dict[str, dict[str, Entry]]] = {
-    "Tasks": {
-        "put": Entry("put", "Insert a task"),
-        "claim": Entry("claim", "Claim tasks"),
-        "renew": Entry("renew", "Extend the lease of claimed tasks"),
-        "done": Entry("done", "Delete completed tasks"),
-        "fail": Entry("fail", "Move tasks to the dead-letter queue, or retry them later"),
-        "move": Entry("move", "Move the tasks of a queue to another one"),
-        "requeue": Entry("requeue", "Retry failed tasks"),
-        "send": Entry("send", "Send a signal to a workflow"),
-        "fork": Entry("fork", "Run a workflow again from one of its steps"),
-        "release": Entry("release", "Make claimed tasks ready again"),
-        "modify": Entry("modify", "Apply several changes atomically"),
-    },
-    "Inspect": {
-        "peek": Entry("peek", "Show some tasks of a queue, without claiming them"),
-        "get": Entry("get", "Show the details of a task"),
-        "tasks": Entry("tasks", "List tasks"),
+    "Run and watch": {
+        "work": Entry("work", "Run jobs, or a command for each task of a queue"),
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "workflows": Entry("workflows", "List live and ended workflows"),
+        "check": Entry("check", "Check the cluster's health, for monitoring"),
+        "get": Entry("get", "Show the details of a task"),
         "history": Entry("history", "Search the jobs that have ended"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
-        "queues": Entry("queues", "List, pause and configure queues"),
-        "doc": Entry("doc", "List and change docs (stored values)"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),
         "top": Entry("top", "Show a live view of the queues"),
         "tail": Entry("tail", "Stream events"),
     },
-    "Work and repair": {
-        "work": Entry("work", "Run jobs, or a command for each task of a queue"),
+    "Control and repair": {
+        "send": Entry("send", "Send a signal to a workflow"),
         "cancel": Entry("cancel", "Cancel jobs, workflows and tasks, even while they run"),
+        "requeue": Entry("requeue", "Retry failed tasks"),
+        "fork": Entry("fork", "Run a workflow again from one of its steps"),
+    },
+    "Tasks and queues": {
+        "put": Entry("put", "Insert a task"),
+        "claim": Entry("claim", "Claim tasks"),
+        "renew": Entry("renew", "Extend the lease of claimed tasks"),
+        "done": Entry("done", "Delete completed tasks"),
+        "fail": Entry("fail", "Move tasks to the dead-letter queue, or retry them later"),
+        "release": Entry("release", "Make claimed tasks ready again"),
+        "modify": Entry("modify", "Apply several changes atomically"),
+        "move": Entry("move", "Move the tasks of a queue to another one"),
         "rm": Entry("rm", "Delete tasks by id, or all tasks of a queue"),
+        "peek": Entry("peek", "Show some tasks of a queue, without claiming them"),
+        "tasks": Entry("tasks", "List tasks"),
+        "queues": Entry("queues", "List, pause and configure queues"),
+        "doc": Entry("doc", "List and change docs (stored values)"),
         "perfectqueue": Entry("perfectqueue", "Run the commands of PerfectQueue"),
     },
     "Operate": {
@@ -64,7 +65,6 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "pg": Entry("pg", "Create, upgrade and inspect the tables in PostgreSQL"),
         "export": Entry("export", "Write a backup"),
         "import": Entry("import_", "Load a backup into an empty store"),
-        "check": Entry("check", "Check the cluster's health, for monitoring"),
         "bench": Entry("bench", "Measure throughput and latency"),
     },
     "This command": {

@@ -1,44 +1,37 @@
-"""Turn the paths and state flags of a command line into the node's filter for jobs."""
+"""Turn the paths and filters of a command line into the node's filter for jobs."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.wire.jobs import StateFilter
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 # Suffix of the queue that holds an app's schedules, which are not jobs.
 SCHEDULES: Final = "/schedules"
 MAX_QUEUES: Final = 100_000  # the most that a node lists
-ACTIVE_STATES: Final[dict["StateFilter", str]] = {
-    "blocked": "waiting for other jobs",
-    "scheduled": "due later",
-    "retrying": "waiting for their next attempt",
-    "waiting": "ready to run",
-    "running": "being run by a worker",
-    "suspended": "workflows waiting for a signal, a child or a timer",
-}
-FINAL_STATES: Final[dict["StateFilter", str]] = {
-    "failed": "dead-lettered after their last attempt",
-    "finished": "kept with their results",
-    "cancelled": "cancelled and still kept",
-}
+ACTIVE_STATES: Final = ("blocked", "scheduled", "retrying", "waiting", "running", "suspended")
+FINAL_STATES: Final = ("failed", "finished", "cancelled")
 
 
-def state_options(states: dict["StateFilter", str]) -> Callable[[Command], Command]:
-    """Add a flag for each state."""
+def filter_options(states: Iterable[str]) -> Callable[[Command], Command]:
+    """Add ``--state`` with these choices, and ``--group``. Their default is None."""
+    state = click.option(
+        "--state", type=click.Choice(list(states)), help="Only those in this state."
+    )
+    group = click.option(
+        "--group", callback=_not_empty, help="Only those of this group, such as a tenant."
+    )
+    return lambda function: state(group(function))
 
-    def add(function: Command) -> Command:
-        for state, meaning in reversed(states.items()):
-            text = f"Only jobs that are {meaning}."
-            function = click.option(f"--{state}", "state", flag_value=state, help=text)(function)
-        return function
 
-    return add
+def _not_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
+    if value == "":  # as from an unset variable; the command would act on all groups
+        raise click.BadParameter("it is empty.")
+    return value
 
 
 def served_functions(client: "Client") -> set[str]:

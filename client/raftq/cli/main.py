@@ -17,9 +17,10 @@ from raftq.cli.invocation import Invocation, connection_options
 
 DEBUG_VARIABLE: Final = "RAFTQ_DEBUG"
 _EXAMPLES: Final = (
-    """raftq put emails '{"to":"ada@example.org"}'""",
-    "raftq work emails --exec ./send.sh",
-    "raftq top",
+    "raftq work shop",
+    "raftq jobs /shop --state failed",
+    "raftq workflows --signal approval",
+    "raftq check",
 )
 
 
@@ -114,7 +115,7 @@ def _report_failure(error: Exception) -> int:
 @connection_options
 @click.pass_context
 def root(ctx: click.Context) -> None:
-    """Insert tasks, work on them, and manage queues and nodes.
+    """Run and watch jobs and workflows, and manage tasks, queues and nodes.
 
     Exit codes: 0 success, 1 error, 2 usage error, 3 the task has changed, 4 nothing found, 5 no node or no leader, 6
     access denied, 7 outcome unknown.

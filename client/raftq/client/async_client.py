@@ -629,6 +629,7 @@ class AsyncClient:
         queue: str = "",
         *,
         state: history_wire.RecordState | None = None,
+        group: str = "",
         since: Moment | None = None,
         until: Moment | None = None,
         key: str = "",
@@ -642,6 +643,7 @@ class AsyncClient:
         Args:
             queue: a queue, such as ``send_mail.queue``, or a prefix followed by ``*``. Default: all that you may read.
             state: ``"finished"``, ``"failed"`` or ``"cancelled"``.
+            group: the group of the job.
             since: the earliest end: a datetime, or how long ago, such as ``"2d"``.
             until: like ``since``; only jobs that ended before it.
             key: the key of the job.
@@ -651,7 +653,7 @@ class AsyncClient:
             cursor: ``next`` of the previous page.
         """
         request = history_wire.SearchRequest(
-            queue=queue, id=id, key=key, text=text, state=state or "", cursor=cursor,
+            queue=queue, id=id, key=key, text=text, state=state or "", group=group, cursor=cursor,
             since=await moment_ms(since, self.time), until=await moment_ms(until, self.time),
         )  # fmt: skip
         return await search(self._calls, request, limit)
@@ -1029,6 +1031,7 @@ class AsyncClient:
         *,
         queue: str = "",
         state: job_api.StateFilter = "",
+        group: str = "",
         err: str = "",
         error: str = "",
         limit: int = PAGE_TASKS,
@@ -1044,6 +1047,7 @@ class AsyncClient:
             path=path,
             queue=queue,
             state=state,
+            group=group,
             err=err,
             error=error,
             cursor=cursor,
@@ -1073,6 +1077,7 @@ class AsyncClient:
         key: str = "",
         path: str = "",
         state: job_api.StateFilter = "",
+        group: str = "",
     ) -> list[job_api.ActionResult]:
         """Cancel jobs, workflows or tasks, even while they run, and return what has happened to each.
 
@@ -1081,7 +1086,7 @@ class AsyncClient:
         task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
         """
         request = job_api.CancelRequest(
-            ids=as_list(id), queue=queue, key=key, path=path, state=state
+            ids=as_list(id), queue=queue, key=key, path=path, state=state, group=group
         )
         return await self._all_results(request)
 
@@ -1090,6 +1095,7 @@ class AsyncClient:
         queue: str = "",
         *,
         id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        group: str = "",
         err: str = "",
         error: str = "",
         to: str = "",
@@ -1099,7 +1105,7 @@ class AsyncClient:
         The tasks are ready immediately, with no failures counted. This also works for a task that is waiting for a retry,
         and by id for a job that has finished or was cancelled. Claimed tasks stay where they are.
 
-        Pass up to 1,000 ids, or ``queue``, ``err`` and ``error`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
+        Pass up to 1,000 ids, or ``queue``, ``group``, ``err`` and ``error`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
         instead. Each task is requeued on its own.
 
         Raises:
@@ -1110,7 +1116,9 @@ class AsyncClient:
         ids = as_list(id)
         if bool(ids) == bool(queue):
             raise InvalidRequest("name a dead-letter queue, or the ids of tasks")
-        request = job_api.RequeueRequest(ids=ids, queue=queue, err=err, error=error, to=to or UNSET)
+        request = job_api.RequeueRequest(
+            ids=ids, queue=queue, group=group, err=err, error=error, to=to or UNSET
+        )
         results = await self._all_results(request)
         count = sum(result.outcome == "requeued" for result in results)
         problems = [
@@ -1118,7 +1126,7 @@ class AsyncClient:
         ]
         if not problems or (queue and count):
             return count
-        if queue and all(result.needs_fork for result in problems):
+        if queue and not group and all(result.needs_fork for result in problems):
             raise InvalidRequest(skipped_workflows(len(problems), queue, ErrorFilter(err, error)))
         others = f" ({count} of the {len(results)} tasks were requeued)" if count else ""
         error_class = NotFound if problems[0].outcome == "not_found" else InvalidRequest

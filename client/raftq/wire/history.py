@@ -42,6 +42,7 @@ class SearchRequest(Selection):
     """
 
     state: Literal["", "finished", "failed", "cancelled"] = ""
+    group: _Name = ""
     since: TimeMs = 0
     until: TimeMs = 0
     limit: Annotated[int, Meta(ge=1, le=100)] = 50

@@ -52,6 +52,7 @@ class JobFilter(Document):
     queue: Annotated[str, Meta(max_length=256)] = ""
     path: Annotated[str, Meta(max_length=256)] = ""
     state: StateFilter = ""
+    group: Annotated[str, Meta(max_length=64)] = ""
     err: Annotated[str, Meta(max_length=4_096)] = ""
     error: Annotated[str, Meta(max_length=4_096)] = ""
     cursor: Annotated[

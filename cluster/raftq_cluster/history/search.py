@@ -209,6 +209,8 @@ def records(
     Each record is the last row of a list. In a search by id, the rows of its earlier attempts precede it.
     """
     filter_ = filter_of(request, OUTCOMES.index(request.state) if request.state else None)
+    if request.group:
+        filter_.others.append(("task_group = ?", [request.group]))
     if readable is not None:
         filter_.others.append(in_queues(readable))
     if request.since:

@@ -74,7 +74,7 @@ def test_tutorial_job_fails_and_is_requeued(reader: Reader) -> None:
     with reader.worker("shop", "--reload"), raftq.Client(reader.node.text_url) as client:
         assert reader.run("python shop.py 100 USD") == "90.0\n"
         assert "JobFailed: KeyError: 'CHF'" in reader.run("python shop.py 100 CHF")
-        assert "CHF" in reader.run("raftq jobs /shop --failed")
+        assert "CHF" in reader.run("raftq jobs /shop --state failed")
         before = {worker.name for worker in client.workers()}
         shop = reader.folder / "shop.py"
         shop.write_text(shop.read_text().replace("RATES = {", 'RATES = {"CHF": 1.5, '))

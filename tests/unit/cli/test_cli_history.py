@@ -6,6 +6,7 @@ from collections.abc import Callable
 import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
+from raftq import Insert
 from raftq.testing import ManualClock, MemoryQueue
 
 Raftq = Callable[[str], Ran]
@@ -106,7 +107,31 @@ def test_dead_letter_leaves_dead_letter_in_its_queue(raftq: Raftq, queue) -> Non
 def test_tasks_shows_the_state_of_ended_tasks(raftq: Raftq, queue) -> None:
     with queue.client() as client:
         client.put("/shop/mail/done/gc=0", id="c", delay="1h")
-    assert raftq("tasks --id b --id c -o table --columns state").out.split()[1:] == [
-        "failed",
-        "finished",
-    ]
+    _, failed, finished = raftq("tasks --id b --id c -o table").out.splitlines()
+    assert (" failed " in failed, " finished " in finished) == (True, True)
+
+
+def test_group_selects_the_jobs_of_one_tenant_in_every_command(raftq: Raftq, queue) -> None:
+    with queue.client() as client:
+        for group in ("acme", "other"):
+            (task,) = client.put_many([Insert("/shop/pay", {}, id=group, group=group)])
+            client.dead_letter(task)
+        for command in ("jobs /shop", "history"):
+            assert raftq(f"{command} --group acme --state failed -o id").out == "acme\n"
+        assert raftq("requeue /shop --group acme").err == "1 task requeued\n"
+        assert raftq("requeue /shop --group other --state failed").err == "1 task requeued\n"
+        assert raftq("cancel /shop --all --yes --group=").code == 2
+        assert raftq("history /shop/* --delete --yes --group acme").code == 2
+        assert raftq("cancel /shop --group acme --yes").err == "1 task cancelled\n"
+        assert [client.task(it).state for it in ("acme", "other")] == ["cancelled", "waiting"]
+
+
+def test_get_and_send_accept_a_key(raftq: Raftq, queue) -> None:
+    with queue.client() as client:
+        client.put_many([Insert("/shop/order", {}, id="w", key="7", kind="workflow")])
+        assert raftq("get /shop/order --task-key 7 -o id").out == "w\n"
+        assert raftq("send /shop/order paid --task-key 7").code == 0
+        assert [it.name for it in client.logs("w", inbox=0).inbox.records] == ["paid"]
+    assert [
+        raftq(f"{it} --task-key 8").code for it in ("get /shop/order", "send /shop/order paid")
+    ] == [4, 4]

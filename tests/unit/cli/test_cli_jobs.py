@@ -93,14 +93,14 @@ def test_queues_pause_of_unknown_queue_saves_setting_and_shows_undo(queue):
 
 def test_jobs_filters_by_state(queue, jobs):
     for state, job in jobs.items():
-        (line,) = run(queue, "jobs", "shop", f"--{state}").out.splitlines()
+        (line,) = run(queue, "jobs", "shop", "--state", state).out.splitlines()
         assert json.loads(line)["id"] == job.id
     shown = run(queue, "jobs", "/shop/mail", "--err", "KeyError", "-o", "table").out
     assert shown.splitlines()[1].split() == [
         jobs["failed"].id, "/shop/mail", '{"to":', '"ada"}', "0", "KeyError:", "'x'",
     ]  # fmt: skip
     assert run(queue, "jobs", "/shop/mail", "--err", "late").out == ""
-    assert run(queue, "jobs", "/sho", "--waiting").out == ""
+    assert run(queue, "jobs", "/sho", "--state", "waiting").out == ""
 
 
 def test_jobs_finds_by_argument_text_in_any_state(queue, jobs):
@@ -108,7 +108,7 @@ def test_jobs_finds_by_argument_text_in_any_state(queue, jobs):
         found = run(queue, "jobs", "/shop", "--text", text, "-o", "table").out.splitlines()
         assert found[1].split()[:3] == [jobs[state].id, jobs[state].function.queue, state]
         assert len(found) == 2
-    assert run(queue, "jobs", "/shop", "--text", "ada", "--waiting").out == ""
+    assert run(queue, "jobs", "/shop", "--text", "ada", "--state", "waiting").out == ""
     ran = run(queue, "jobs", "--text", "to", "--limit", "3")
     assert (ran.out.count("\n"), ran.err) == (3, "there are more; --limit N shows them\n")
 
@@ -116,7 +116,7 @@ def test_jobs_finds_by_argument_text_in_any_state(queue, jobs):
 def test_jobs_reports_truncated_list(queue, client):
     for number in range(3):
         client.put("/shop/mail", {"to": number})
-    ran = run(queue, "jobs", "--waiting", "--limit", "2")
+    ran = run(queue, "jobs", "--state", "waiting", "--limit", "2")
     assert (ran.out.count("\n"), ran.err) == (2, "there are more; --limit N shows them\n")
 
 
@@ -147,7 +147,7 @@ def test_jobs_running_lists_longest_first_with_duration(queue, client):
         client.put("/shop/mail", number)
         client.claim("/shop/mail", lease=lease_ms / 1_000)
         queue.clock.jump(5_000)
-    table = run(queue, "jobs", "--running", "-o", "table").out.splitlines()
+    table = run(queue, "jobs", "--state", "running", "-o", "table").out.splitlines()
     assert "RUNNING FOR" in table[0]
     assert ["10s" in table[1], "5s" in table[2]] == [True, True]
 
@@ -156,13 +156,13 @@ def test_requeue_runs_retrying_job_immediately(queue, client):
     put = client.put("/shop/mail", {"to": "ada"})
     (task,) = client.claim("/shop/mail")
     client.modify(changes=[task.change(delay="1m", attempt=1, err="KeyError: 'x'")])
-    ran = run(queue, "jobs", "/shop", "--failed")
-    told = "1 job has failed and will be retried: raftq jobs /shop --retrying\n"
+    ran = run(queue, "jobs", "/shop", "--state", "failed")
+    told = "1 job has failed and will be retried: raftq jobs /shop --state retrying\n"
     assert (ran.out, ran.err) == ("", told)
     (counts,) = map(json.loads, run(queue, "jobs", "/shop").out.splitlines())
     assert (counts["scheduled"], counts["retrying"], counts["failed"]) == (0, 1, 0)
-    assert run(queue, "jobs", "/shop", "--scheduled").out == ""
-    assert json.loads(run(queue, "jobs", "/shop", "--retrying").out)["id"] == put.id
+    assert run(queue, "jobs", "/shop", "--state", "scheduled").out == ""
+    assert json.loads(run(queue, "jobs", "/shop", "--state", "retrying").out)["id"] == put.id
     assert run(queue, "requeue", put.id).err == "1 task requeued\n"
     assert client.task(put.id).attempt == 0
     assert client.claim("/shop/mail")
@@ -196,14 +196,16 @@ def test_cancel_deletes_plain_task_that_is_held(queue, client):
 def test_cancel_by_state_requires_confirmation(queue, jobs):
     ran = run(queue, "cancel", "/shop", "--all")
     assert (ran.code, "Cancel 4 jobs of /shop?" in ran.err) == (2, True)
-    ran = run(queue, "cancel", "/shop/report", "--blocked", "--dry-run")
+    ran = run(queue, "cancel", "/shop/report", "--state", "blocked", "--dry-run")
     assert ran.err == "dry run, nothing was changed: 1 task would be cancelled\n"
     ran = run(queue, "cancel", jobs["blocked"].id, "none", "--dry-run")
     assert (
         ran.err
         == "there is no task none\ndry run, nothing was changed: 1 task would be cancelled\n"
     )
-    assert run(queue, "cancel", "/shop", "--scheduled", "--yes").err == "1 task cancelled\n"
+    assert (
+        run(queue, "cancel", "/shop", "--state", "scheduled", "--yes").err == "1 task cancelled\n"
+    )
     assert run(queue, "cancel", "/shop", "--all", "--yes").err == "3 tasks cancelled\n"
     assert run(queue, "cancel", "/shop", "--all", "--yes").code == 4
     assert run(queue, "cancel", "/shop", "/other", "--all", "--yes").code == 2
@@ -214,8 +216,8 @@ def test_jobs_retrying_hint_keeps_filters(queue, client):
     client.put("/shop/mail", {"to": "ada"})
     (task,) = client.claim("/shop/mail")
     client.modify(changes=[task.change(delay="1m", attempt=1, err="no route")])
-    ran = run(queue, "jobs", "/shop", "--failed", "--err", "no route", "--text", "ada")
-    assert ran.err.endswith(": raftq jobs /shop --retrying --err 'no route' --text ada\n")
+    ran = run(queue, "jobs", "/shop", "--state", "failed", "--err", "no route", "--text", "ada")
+    assert ran.err.endswith(": raftq jobs /shop --state retrying --err 'no route' --text ada\n")
 
 
 def test_jobs_running_finds_longest_beyond_limit(queue, client):
@@ -225,7 +227,9 @@ def test_jobs_running_finds_longest_beyond_limit(queue, client):
     for number in range(2):
         client.put("/shop/mail", number)
         client.claim("/shop/mail", lease="1h")
-    assert run(queue, "jobs", "--running", "--limit", "1", "-o", "id").out == f"{oldest.id}\n"
+    assert (
+        run(queue, "jobs", "--state", "running", "--limit", "1", "-o", "id").out == f"{oldest.id}\n"
+    )
 
 
 @pytest.mark.parametrize(

@@ -60,8 +60,8 @@ def test_status_names_what_a_suspended_workflow_waits_for(app, jobs):
     )
     (counts,) = app.client.job_counts(exact=["/shop/order"])
     assert counts == JobCounts(name="/shop/order", suspended=1, queue=counts.queue)
-    assert handle.id in cli(jobs, "jobs", "/shop", "--suspended")
-    assert handle.id not in cli(jobs, "jobs", "/shop", "--scheduled")
+    assert handle.id in cli(jobs, "jobs", "/shop", "--state", "suspended")
+    assert handle.id not in cli(jobs, "jobs", "/shop", "--state", "scheduled")
     handle.send("approval")
     assert (handle.read().state, handle.read().status) == ("waiting", "ready to continue")
     assert app.client.job_counts(exact=["/shop/order"])[0].suspended == 0

@@ -7,7 +7,7 @@ import click
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import NOTHING, OK, USAGE
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
-from raftq.cli.job_search import ACTIVE_STATES, spelled_path, state_options
+from raftq.cli.job_search import ACTIVE_STATES, filter_options, spelled_path
 from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     cls=Verb,
     examples=(
         "raftq cancel 4x2k9f01",
-        "raftq cancel /shop/report --scheduled --dry-run",
+        "raftq cancel /shop/report --state scheduled --dry-run",
+        "raftq cancel /shop --group acme",
         "raftq cancel /shop --all",
     ),
 )
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 @click.option(
     "--all", "everything", is_flag=True, help="All unfinished jobs of an app or function."
 )
-@state_options(ACTIVE_STATES)
+@filter_options(ACTIVE_STATES)
 @dry_run_option
 @yes_option
 @connection_options
@@ -37,6 +38,7 @@ def command(
     invocation: Invocation,
     args: tuple[str, ...],
     state: "StateFilter | None",
+    group: str | None,
     *,
     everything: bool,
 ) -> int:
@@ -52,16 +54,13 @@ def command(
     from raftq.cli.job_actions import Tally
     from raftq.wire.jobs import CHANGED, CancelRequest
 
-    if (everything or state) and len(args) > 1:
-        raise click.UsageError("Name one app or function with --all or a state.")
+    if (everything or state or group) and len(args) > 1:
+        raise click.UsageError("Name one app or function with --all, --state or --group.")
     tally, request = Tally(), CancelRequest(ids=list(args), dry_run=invocation.dry_run)
     with invocation.client() as client:
-        if everything or state:
-            request.ids, request.path, request.state = (
-                [],
-                spelled_path(client, args[0]),
-                state or "",
-            )
+        if everything or state or group:
+            request.ids, request.path = [], spelled_path(client, args[0])
+            request.state, request.group = state or "", group or ""
             _confirm(invocation, client, request)
         tally.run(invocation, client, request)
         if not tally.outcomes:

@@ -28,11 +28,13 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
     cls=Verb,
     examples=(
         "raftq get 4x2k9f01",
+        "raftq get /shop/order --task-key order-17",
         "raftq get 4x2k9f01 --value > photo.jpg",
         "raftq get 4x2k9f01 --follow",
     ),
 )
-@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@click.argument("ids", nargs=-1, required=True, metavar="ID... | FUNCTION")
+@click.option("--task-key", default="", help="Show the latest task of FUNCTION with this key.")
 @click.option("--value", "value_only", is_flag=True, help="Print only the value.")
 @click.option(
     "--history", is_flag=True, help="Show only the events of the tasks, even of deleted ones."
@@ -56,6 +58,7 @@ def command(
     ids: tuple[str, ...],
     step: int | None,
     *,
+    task_key: str,
     value_only: bool,
     history: bool,
     follow: bool,
@@ -65,6 +68,8 @@ def command(
     from raftq.cli.targets import read_tasks
 
     _check_options(ids, value=value_only, history=history, follow=follow, step=step is not None)
+    if task_key:
+        ids = tuple(_id_of(invocation, function, task_key) for function in ids)
     if follow:
         _follow(invocation, ids[0])
         return
@@ -86,6 +91,15 @@ def command(
             click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
         else:
             printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
+
+
+def _id_of(invocation: Invocation, function: str, key: str) -> str:
+    from raftq.errors import NotFound
+
+    with invocation.client() as client:
+        for task in client.tasks(function, key=key, omit_values=True):
+            return task.id
+    raise NotFound(f"there is no task with the key {key!r} in {function}")
 
 
 def _check_options(ids: tuple[str, ...], **options: bool) -> None:

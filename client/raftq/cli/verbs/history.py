@@ -15,6 +15,7 @@ from raftq.cli.invocation import (
     table_options,
     yes_option,
 )
+from raftq.cli.job_search import FINAL_STATES, filter_options
 from raftq.cli.option_types import PAST_MOMENT
 from raftq.cli.suggestions import warn_if_unknown_queue
 from raftq.cli.times import local_clock
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from raftq import Client, HistoryPage, HistoryRecord, WorkflowPage
     from raftq.wire.history import Attempt
 
-_STATES: Final = ("finished", "failed", "cancelled")
 _MAX_CELL_CHARS: Final = 60
 _GAP_REASONS: Final = {
     "missed": "this node has not recorded that period, and no other has supplied it yet",
@@ -97,7 +97,7 @@ _RECORDS: Final = TableLayout(
     ),
 )
 @click.argument("queue", default="")
-@click.option("--state", type=click.Choice(_STATES), help="Only records in this state.")
+@filter_options(FINAL_STATES)
 @click.option("--since", type=PAST_MOMENT, help="Only jobs that ended since: 2d, or a time.")
 @click.option("--until", type=PAST_MOMENT, help="Only jobs that ended before: 1h, or a time.")
 @click.option("--task-key", "task_key", default="", help="Only jobs with this key.")
@@ -199,7 +199,7 @@ def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -
     selection = {name: filters[name] for name in ("queue", "id", "key", "text") if name in filters}
     # A deletion must not be wider than it looks, as it would be with --limit 1, or with --text "$UNSET".
     context = click.get_current_context()
-    for name in ("state", "since", "until", "limit", "cursor"):
+    for name in ("state", "group", "since", "until", "limit", "cursor"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             raise click.UsageError(f"--delete cannot be combined with --{name}.")
     for name in ("queue", "id_", "task_key", "text"):

@@ -4,7 +4,7 @@ import heapq
 import shlex
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,17 +15,16 @@ from raftq.cli.job_search import (
     FINAL_STATES,
     MAX_QUEUES,
     SCHEDULES,
+    filter_options,
     find_jobs,
     is_function,
     served_functions,
     spelled_path,
-    state_options,
 )
 from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.wire.jobs import StateFilter
 
 
 @click.command(
@@ -33,13 +32,13 @@ if TYPE_CHECKING:
     cls=Verb,
     examples=(
         "raftq jobs",
-        "raftq jobs /shop --failed",
+        "raftq jobs /shop --state failed",
         "raftq jobs /shop/send_mail --err 'Connection refused' --limit 10",
         "raftq jobs /shop --text ada@example.org",
     ),
 )
 @click.argument("path", default="")
-@state_options(ACTIVE_STATES | FINAL_STATES)
+@filter_options([*ACTIVE_STATES, *FINAL_STATES])
 @click.option(
     "--err",
     default="",
@@ -62,37 +61,29 @@ if TYPE_CHECKING:
 @table_options
 @connection_options
 @click.pass_obj
-def command(
-    invocation: Invocation, path: str, state: "StateFilter | None", err: str, text: str, limit: int
-) -> None:
-    """Show how many jobs of each function are in each state, or list the jobs in one state.
+def command(invocation: Invocation, /, path: str, limit: int, **filters: Any) -> None:
+    """Show how many jobs of each function are in each state, or list the jobs that match a filter.
 
     PATH is the path of an app or of a function. For the counts, any queue name prefix works. A function without jobs is
     shown while a worker serves its queue.
     """
-    if err and not (state or text):
-        state = "failed"
+    filters = {name: filters[name] for name in ("state", "group", "err", "text") if filters[name]}
+    if "err" in filters and "text" not in filters:
+        filters = {"state": "failed"} | filters
     with invocation.client() as client:
-        if state or text:
-            _list_jobs(invocation, client, path, state=state, err=err, text=text, limit=limit)
+        if filters:
+            _list_jobs(invocation, client, path, filters, limit)
         else:
             _print_counts(invocation, client, path)
 
 
 def _list_jobs(
-    invocation: Invocation,
-    client: "Client",
-    path: str,
-    *,
-    state: "StateFilter | None",
-    err: str,
-    text: str,
-    limit: int,
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, str], limit: int
 ) -> None:
     """Print up to ``limit`` matching jobs, and a hint at the jobs that the list leaves out."""
     from raftq.cli.columns import JOBS, JOBS_WITH_STATE
 
-    found = _matching(client, path, state or "", err, text, omit_values=False)
+    found, state = _matching(client, path, omit_values=False, **filters), filters.get("state")
     if state == "running":  # those that have run longest; any page may have them
         jobs = heapq.nsmallest(limit + 1, found, key=lambda job: job.claimed_at or job.at)
     else:
@@ -104,31 +95,29 @@ def _list_jobs(
     if len(jobs) > limit:
         invocation.say("there are more; --limit N shows them")
     elif state == "failed":
-        _report_retrying(invocation, client, path, err, text)
+        _report_retrying(invocation, client, path, filters | {"state": "retrying"})
 
 
-def _matching(
-    client: "Client", path: str, state: "StateFilter", err: str, text: str, *, omit_values: bool
-) -> Iterator["Task"]:
+def _matching(client: "Client", path: str, text: str = "", **selection: Any) -> Iterator["Task"]:
     """Yield the jobs that the node selects, and whose arguments contain ``text`` as this command prints them."""
     from raftq.cli.columns import value_text
     from raftq.cli.documents import job_document
 
     path = spelled_path(client, path)
-    for task in find_jobs(client, path=path, state=state, err=err, omit_values=omit_values):
+    for task in find_jobs(client, path=path, **selection):
         if not text or text in value_text(job_document(task)["arguments"]):
             yield task
 
 
 def _report_retrying(
-    invocation: Invocation, client: "Client", path: str, err: str, text: str
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, str]
 ) -> None:
     """Report how many matching jobs will be retried, because the list of failed jobs does not include them."""
-    retrying = sum(1 for _ in _matching(client, path, "retrying", err, text, omit_values=not text))
+    retrying = sum(1 for _ in _matching(client, path, omit_values="text" not in filters, **filters))
     if retrying:
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
-        filters = (["--err", err] if err else []) + (["--text", text] if text else [])
-        hint = shlex.join(filter(None, ["raftq", "jobs", path, "--retrying", *filters]))
+        options = [word for name, value in filters.items() for word in (f"--{name}", value)]
+        hint = shlex.join(filter(None, ["raftq", "jobs", path, *options]))
         invocation.say(f"{subject} failed and will be retried: {hint}")
 
 

@@ -13,12 +13,13 @@ from raftq.cli.invocation import (
     dry_run_option,
     error_filter_options,
 )
-from raftq.cli.job_search import functions_under, spelled_path
+from raftq.cli.job_search import filter_options, functions_under, spelled_path
 from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import Client
     from raftq.client.async_client import ErrorFilter
+    from raftq.wire.jobs import StateFilter
 
 
 @click.command(
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 )
 @click.argument("args", nargs=-1, required=True, metavar="ID... | QUEUE")
 @click.option("--all", "everything", is_flag=True, help="All tasks that have failed in QUEUE.")
+@filter_options(["failed", "retrying"])
 @error_filter_options
 @click.option("--to", default="", metavar="QUEUE", help="Move them to this queue instead.")
 @dry_run_option
@@ -46,6 +48,8 @@ def command(
     to: str,
     *,
     everything: bool,
+    state: "StateFilter | None",
+    group: str | None,
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
@@ -60,14 +64,15 @@ def command(
     from raftq.client.async_client import skipped_workflows
     from raftq.wire.jobs import RequeueRequest
 
-    by_queue = everything or errors.substring or errors.short_error
+    by_queue = everything or state or group or errors.substring or errors.short_error
     if by_queue and len(args) > 1:
-        raise click.UsageError("Name one queue with --all, --err or --error.")
+        raise click.UsageError("Name one queue with --all or a filter.")
     tally, request = Tally(), RequeueRequest(to=to or UNSET, dry_run=invocation.dry_run)
     with invocation.client() as client:
         if by_queue:
             request.path = spelled_path(client, args[0])
             request.err, request.error = errors
+            request.state, request.group = state or "", group or ""
         else:
             request.ids = list(args)
             _reject_queue_name(client, args[0])
@@ -76,7 +81,7 @@ def command(
         if not tally.outcomes:
             warn_if_unknown_path(invocation, client, args[0])
     if by_queue and tally.outcomes["refused"] == tally.needs_fork:
-        if tally.needs_fork:
+        if tally.needs_fork and not group:  # the advised command would fork those of all groups
             invocation.say(skipped_workflows(tally.needs_fork, request.path, errors))
         return OK if tally.outcomes["requeued"] else NOTHING
     if tally.outcomes["refused"] or tally.outcomes["unchanged"]:

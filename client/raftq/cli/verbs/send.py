@@ -1,6 +1,6 @@
 """``raftq send``: send a signal, which a workflow awaits with ``flow.receive(NAME)``."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -20,14 +20,18 @@ if TYPE_CHECKING:
     cls=Verb,
     examples=(
         "raftq send 4x2k9f01 approval true --by ada --wait 10s",
+        "raftq send /shop/order paid --task-key order-17",
         """raftq send 4x2k9f01 decision '{"refund": 20}'""",
     ),
 )
-@click.argument("id_", metavar="ID")
+@click.argument("id_", metavar="ID|FUNCTION")
 @click.argument("name")
 @click.argument("value", default="true")
 @click.option(
     "--id", "signal_id", default="", help="Of signals with this name and id, only the first counts."
+)
+@click.option(
+    "--task-key", default="", help="Send it to the workflow of FUNCTION that has this key."
 )
 @click.option("--by", default="", help="The person for whom you send it, shown in the timeline.")
 @click.option(
@@ -37,12 +41,13 @@ if TYPE_CHECKING:
 @click.pass_obj
 def command(
     invocation: Invocation,
+    /,
     id_: str,
     name: str,
     value: str,
-    signal_id: str,
-    by: str,
+    task_key: str,
     wait: float | None,
+    **options: Any,
 ) -> int:
     """Send the signal NAME to a workflow, even before it waits for it.
 
@@ -58,14 +63,13 @@ def command(
         raise click.UsageError(
             f"{value} would be a string, which a workflow treats as true: write false, or '\"{value}\"' for the text."
         )
+    selection: dict[str, Any] = {"workflow": id_, "key": task_key} if task_key else {"id": id_}
     with invocation.client() as client:
-        awaited = _awaited_signals(client, id_)
+        awaited = _awaited_signals(client, selection)
         try:
-            reply = client.signal_workflow(
-                name, answer, id=id_, signal_id=signal_id, by=by, wait=wait or 0
-            )
+            reply = client.signal_workflow(name, answer, **selection, **options, wait=wait or 0)
         except OutcomeUnknown as error:
-            return _undecided(error.detail, signal_id or error.idempotency_key)
+            return _undecided(error.detail, options["signal_id"] or error.idempotency_key)
     why = f": {printable(reply.reason)}" if reply.reason else ""
     if not reply.accepted:
         click.echo(f"dropped{why}", err=True)
@@ -84,11 +88,13 @@ def _undecided(what: str, signal_id: str) -> int:
     return OUTCOME_UNKNOWN
 
 
-def _awaited_signals(client: "Client", id_: str) -> list[str]:
+def _awaited_signals(client: "Client", selection: dict[str, Any]) -> list[str]:
     """Return the signals that a workflow is waiting for; none if the client may not read it."""
     from raftq.errors import NotFound, PermissionDenied
 
     try:
-        return [name for it in client.workflows(id=id_) if it.waits for name in it.waits.signals]
+        return [
+            name for it in client.workflows(**selection) if it.waits for name in it.waits.signals
+        ]
     except (NotFound, PermissionDenied):
         return []

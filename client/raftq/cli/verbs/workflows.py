@@ -8,7 +8,7 @@ from raftq.cli.columns import Column, TableLayout, truncate, value_text
 from raftq.cli.commands import Verb
 from raftq.cli.documents import Document, document_of
 from raftq.cli.invocation import Invocation, connection_options, table_options
-from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, spelled_path
+from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, spelled_path
 from raftq.cli.suggestions import warn_if_unknown_queue
 from raftq.cli.times import local_clock
 from raftq.cli.verbs.history import say_what_is_missing
@@ -66,12 +66,7 @@ _WORKFLOWS: Final = TableLayout(
     ),
 )
 @click.argument("function", default="")
-@click.option(
-    "--state",
-    type=click.Choice([*ACTIVE_STATES, *FINAL_STATES]),
-    help="Only workflows in this state.",
-)
-@click.option("--group", help="Only workflows of this group.")
+@filter_options([*ACTIVE_STATES, *FINAL_STATES])
 @click.option("--key-prefix", metavar="TEXT", help="Only workflows whose key begins with this.")
 @click.option(
     "--signal", metavar="NAME", help="Only workflows that wait for this signal; '*' for any."

@@ -33,7 +33,7 @@ from raftq_cluster.core.outcomes import DEPEND
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.jobs import rules
-from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, States, has_error
+from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, States, has_fields
 from raftq_cluster.service.jobs.rules import Plan
 from raftq_cluster.service.names import check_claimant, check_ids, check_key, check_queue
 from raftq_cluster.service.protocol import requests, responses
@@ -162,7 +162,7 @@ class _Action(ABC):
             request.path and api.is_under(task.queue, request.path)
         )
         has_state = any(task.state in states for states in self._passes())
-        return bool(is_there) and has_state and has_error(task, request)
+        return bool(is_there) and has_state and has_fields(task, request)
 
     async def _is_selected(self, id_: str) -> bool:
         if id_ not in self._selected:
@@ -307,9 +307,16 @@ def _check(request: api.ActionRequest) -> None:
         check_queue(request.queue, "queue")
     if request.key and (request.ids or not request.queue):
         raise Refusal("invalid", "key needs queue, and cannot be combined with ids", field="key")
-    has_filter = request.path or request.state or request.err or request.error or request.cursor
+    has_filter = (
+        request.path
+        or request.state
+        or request.group
+        or request.err
+        or request.error
+        or request.cursor
+    )
     if (request.ids or request.key) and has_filter:
-        detail = "ids and key cannot be combined with path, state, err, error or cursor"
+        detail = "ids and key cannot be combined with path, state, group, err, error or cursor"
         raise Refusal("invalid", detail, field="ids")
     if not (request.ids or request.queue or request.path):
         raise Refusal("invalid", "ids, queue or path must be given", field="ids")

@@ -69,9 +69,10 @@ class _Scan(NamedTuple):
     states: States  # the wanted ones that this queue can have
 
 
-def has_error(task: wire.Task, selection: api.JobFilter) -> bool:
-    """Return whether a task has the error that a filter asks for, if it asks for one."""
-    return selection.err in task.err and selection.error in ("", task.error)
+def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
+    """Return whether a task has the group and the error that a filter asks for, if it does."""
+    has_group = selection.group in ("", task.group)
+    return has_group and selection.err in task.err and selection.error in ("", task.error)
 
 
 def _queues_of(function: str) -> list[str]:
@@ -141,7 +142,9 @@ class Listing:
                 request.limit //= 2
             else:
                 tasks = [task for task in page.tasks if task.state in scan.states]
-                return [task for task in tasks if has_error(task, self._selection)], page.next or ""
+                return [
+                    task for task in tasks if has_fields(task, self._selection)
+                ], page.next or ""
 
     async def _scans(self, passes: Sequence[States]) -> list[_Scan]:
         """Return the scans in their order, without those for which the counts of a queue show nothing."""
