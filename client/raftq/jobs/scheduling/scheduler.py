@@ -52,7 +52,7 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
 
     schedule: str
     timezone: str = "UTC"
-    arguments: dict[str, Any] = {}
+    arguments: dict[str, Any] = msgspec.field(default_factory=dict)
     jitter_ms: int = 0
     start: int | None = None
     end: int | None = None
