@@ -164,7 +164,7 @@ class RequestGenerator:
     def _aim_action(self, action: Document) -> None:
         """Select tasks in only one way: by ids, by key or with a filter."""
         if "ids" in action or "key" in action:
-            for name in ("path", "state", "err", "error", "cursor"):
+            for name in ("path", "state", "group", "err", "error", "cursor"):
                 action.pop(name, None)
         if "ids" in action:
             action.pop("key", None)

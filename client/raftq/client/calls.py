@@ -37,7 +37,7 @@ from raftq.transport.event_loop import clients_loop, enter_loop
 from raftq.wire import documents
 from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.events import EventsRequest
-from raftq.wire.jobs import ActionRequest
+from raftq.wire.jobs import ActionRequest, RunAgainRequest
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.streams import StreamRequest
 from raftq.wire.task_logs import LogsRequest
@@ -194,7 +194,8 @@ class Calls:
         | documents.RenewRequest
         | ConfigureRequest
         | ClaimDocsRequest
-        | ActionRequest,
+        | ActionRequest
+        | RunAgainRequest,
         reply_type: type[R],
         idempotency_key: str,
         matches_request: Callable[[R], bool] = lambda _reply: True,
