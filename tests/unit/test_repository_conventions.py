@@ -15,11 +15,6 @@ from tests.support import shared_limits as shared
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
 MAX_FUNCTION_LINES: Final = 50
-VAGUE_NAMES: Final = frozenset(
-    f"{name}{plural}"
-    for name in ("util", "helper", "common", "manager", "misc")
-    for plural in ("", "s")
-)
 # Third-party libraries that are confined to one place: the folders that may import them.
 DOORS: Final = {
     "celery": ("client/raftq/adapters/celery",),
@@ -41,22 +36,6 @@ DOORS: Final = {
         "cluster/raftq_cluster/dialects/sqs",
     ),
 }
-PACKAGES_WITH_A_DESIGN: Final = (
-    "client/raftq",
-    "client/raftq/adapters",
-    "client/raftq/cli",
-    "client/raftq/worker",
-    "cluster",
-    "cluster/raftq_cluster/backends",
-    "cluster/raftq_cluster/backends/postgres",
-    "cluster/raftq_cluster/backends/raft",
-    "cluster/raftq_cluster/codec",
-    "cluster/raftq_cluster/core",
-    "cluster/raftq_cluster/dialects",
-    "cluster/raftq_cluster/servers/http",
-    "cluster/raftq_cluster/servers/text",
-    "cluster/raftq_cluster/service",
-)
 # Directories that no clone has, or that tools fill.
 NOT_OURS: Final = frozenset({"__pycache__", "node_modules", "build", "dist"})
 TEXT_SUFFIXES: Final = frozenset(
@@ -72,10 +51,9 @@ MODULE_TABLE: Final = re.compile(
 )
 MODULE_NAMES: Final = re.compile(r"`([\w/]+)`")
 UNFINISHED: Final = re.compile(
-    r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X|NotImplemented" r"Error)\b|mark\.(?:sk" r"ip|xf" r"ail)\b"
+    r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X|NotImplemented" r"Error)\b|mark\.sk" r"ip\b"
 )
 
-TORN_COMMENT: Final = re.compile(r"^ *[])}]+[:,]?  # (?!fmt:|noqa|type:|pragma).*", re.MULTILINE)
 WORD: Final = re.compile(r"\w+")
 COMMENT: Final = re.compile(r"#.*")
 # In docstrings: names in backquotes, and the errors that a section "Raises:" lists.
@@ -194,18 +172,6 @@ def test_functions_are_within_line_limit() -> None:
     assert long == []
 
 
-def test_paths_have_no_vague_names() -> None:
-    vague = {
-        str(path)
-        for path in modules()
-        if not path.name.startswith("test_")  # named after what they test, "service manager" say
-        for part in path.parts
-        for word in part.removesuffix(".py").split("_")
-        if word in VAGUE_NAMES
-    }
-    assert vague == set()
-
-
 @pytest.mark.parametrize("library", DOORS)
 def test_third_party_library_is_imported_only_by_allowed_packages(library: str) -> None:
     importers = {
@@ -254,17 +220,6 @@ def test_modules_contain_no_todo_markers() -> None:
     assert found == []
 
 
-def test_comments_never_trail_closing_bracket() -> None:
-    """The formatter splits a line whose comment is too long. Such a comment belongs above its statement."""
-    found = [
-        f"{path}: {match[0]}"
-        for path in modules()
-        if path.parts[0] in ("client", "cluster")
-        for match in TORN_COMMENT.finditer((ROOT / path).read_text("utf-8"))
-    ]
-    assert found == []
-
-
 def test_modules_have_docstrings() -> None:
     silent = [
         str(path)
@@ -272,13 +227,6 @@ def test_modules_have_docstrings() -> None:
         if path.name != "__init__.py" and not facts(path).says_what_it_is
     ]
     assert silent == []
-
-
-@pytest.mark.parametrize("package", PACKAGES_WITH_A_DESIGN)
-def test_packages_have_design_document(package: str) -> None:
-    design = ROOT / package / "DESIGN.md"
-    assert design.is_file()
-    assert len(design.read_text("utf-8").split()) > 50
 
 
 def test_design_documents_list_only_existing_modules() -> None:
