@@ -98,7 +98,7 @@ def test_dockerignore_admits_only_copied_paths():
 
 def test_image_requirements_pin_all_server_dependencies():
     text = (REPOSITORY / "deploy/requirements.txt").read_text()
-    locked = dict(re.findall(r"^([\w-]+)==(\S+) \\\n    --hash=sha256:", text, re.MULTILINE))
+    locked = dict(re.findall(r"^([\w-]+)==(\S+) .*\\\n    --hash=sha256:", text, re.MULTILINE))
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     needed = [

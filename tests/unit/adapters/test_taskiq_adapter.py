@@ -17,7 +17,6 @@ from taskiq.scheduler.scheduler import TaskiqScheduler
 from tests.support.client.workers import WAIT_TIMEOUT_S, until
 
 import raftq
-from raftq.adapters import retries
 from raftq.adapters.taskiq import (
     RaftqBroker,
     RaftqLabelScheduleSource,
@@ -29,6 +28,7 @@ from raftq.adapters.taskiq import (
 from raftq.adapters.taskiq.ticks import Tick
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.backoff import Backoff
+from raftq.worker import outages
 
 pytestmark = pytest.mark.asyncio
 
@@ -118,7 +118,7 @@ async def test_broker_leaves_unknown_task_to_other_workers(cluster, client):
 
 
 async def test_broker_retries_failed_claim(cluster, monkeypatch):
-    monkeypatch.setattr(retries, "RETRY_BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr(outages, "RETRY_BACKOFF", Backoff(0, 0))
     one = make_broker()
     await one.startup()
     sent = await one.find_task("double").kiq(21)

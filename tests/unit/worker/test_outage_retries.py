@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftq.adapters import retries
 from raftq.errors import DependencyError, OutcomeUnknown, RaftqError
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SystemClock
+from raftq.worker import outages
 
 
 @pytest.mark.asyncio
@@ -16,10 +16,10 @@ from raftq.transport.clock import SystemClock
 async def test_retry_until_resolved_resolves_unknown_outcome_only_by_definitive_rejection(
     monkeypatch, second, raised
 ):
-    monkeypatch.setattr(retries, "RETRY_BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr(outages, "RETRY_BACKOFF", Backoff(0, 0))
 
     async def call(key: str) -> None:
         raise second if key else OutcomeUnknown(idempotency_key="k")
 
     with pytest.raises(raised):
-        await retries.retry_until_resolved(SystemClock(), "a call", call)
+        await outages.retry_until_resolved(SystemClock(), "a call", call)
