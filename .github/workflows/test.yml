@@ -43,4 +43,4 @@ jobs:
         run: |
           Start-Process wsl -ArgumentList "--user root --cd /tmp --exec /opt/raftq/bin/raftqd"
           curl.exe --fail --retry 60 --retry-delay 1 --retry-all-errors "$env:RAFTQ_TEST_HTTP_URL/v1/cluster"
-          python -m pytest tests/platforms/e2e_windows.py
+          python -m pytest tests/e2e/platforms/e2e_windows.py

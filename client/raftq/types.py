@@ -29,14 +29,7 @@ from raftq.wire.events import (
 )
 from raftq.wire.history import Attempt, Gap, Period, Retry, Signal, StatsReply, Step
 from raftq.wire.jobs import ActionResult, JobCounts
-from raftq.wire.membership import ClusterReply, Member, MovePrefixReply
-from raftq.wire.queue_settings import Settings
-from raftq.wire.queues import Queue
-from raftq.wire.signals import ReceivedSignal
-from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
-from raftq.wire.verification import MemberDigest, VerifyReply
-from raftq.wire.workflow_api import DeliveryReply
-from raftq.wire.workflows import (
+from raftq.wire.journal.entries import (
     FailedAttempt,
     FailingStep,
     SignalType,
@@ -46,6 +39,13 @@ from raftq.wire.workflows import (
     TimelineStep,
     Waits,
 )
+from raftq.wire.journal.signals import ReceivedSignal
+from raftq.wire.membership import ClusterReply, Member, MovePrefixReply
+from raftq.wire.queue_settings import Settings
+from raftq.wire.queues import Queue
+from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
+from raftq.wire.verification import MemberDigest, VerifyReply
+from raftq.wire.workflows import DeliveryReply
 from raftq.worker.handlers import StopFlag
 from raftq.worker.stats import WorkerStats
 from raftq.workflows.sync_flow import Begin, Pending

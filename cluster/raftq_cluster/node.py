@@ -55,9 +55,9 @@ from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.servers.tls import ServerTls, TlsFiles
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.access.authorization import AuthorizedService
-from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.sql_inserts import SqlInsertValidator
 from raftq_cluster.version import VERSION
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class Node:
         self._tokens: TokenStore | None = None
         self._secret: ClusterSecret | None = None  # in ``_make_raft_backend``
         self._network: PeerNetwork | None = None
-        self._inbox: InboxAdmission | None = None  # in ``_make_postgres_backend``
+        self._inbox: SqlInsertValidator | None = None  # in ``_make_postgres_backend``
         self._shard_file: ShardFile | None = None  # in ``_add_sharding``
         chains = filter(None, (settings.tls_cert, settings.peer_cert))
         ca_files = filter(None, (settings.tls_ca, settings.peer_ca))
@@ -264,9 +264,9 @@ class Node:
         database = Database(
             settings.postgres_dsn, settings.postgres_schema, listens=not settings.postgres_poll
         )
-        self._inbox = admission = InboxAdmission(_limits(settings))
+        self._inbox = validator = SqlInsertValidator(_limits(settings))
         return PostgresBackend(
-            database, admission, node_id=settings.node_id, on_fatal=self.fail, freezes=self._freezes
+            database, validator, node_id=settings.node_id, on_fatal=self.fail, freezes=self._freezes
         )
 
     def _make_history(self, backend: Backend) -> History:

@@ -13,7 +13,7 @@ from typing import Any, Final, get_type_hints
 import click
 
 import python_reference
-from raftq.cli.commands import BranchingVerb, LazyGroup, Verb, load
+from raftq.cli.commands import BranchingSubcommand, LazyGroup, Subcommand, load
 from raftq.cli.main import root
 from raftq.wire.codes import CODES
 from raftq.wire.events import MEANINGS
@@ -256,7 +256,7 @@ def _command(path: str, command: click.Command, common: frozenset[str | None]) -
         inspect.cleandoc(command.help or "").replace("\b\n", ""),
         "",
     )
-    if isinstance(command, Verb) and command.examples:
+    if isinstance(command, Subcommand) and command.examples:
         yield from (*(f"    {example}" for example in command.examples), "")
     yield from _options(param for param in command.params if param.name not in common)
     for name, child in _children(command, context):
@@ -266,7 +266,7 @@ def _command(path: str, command: click.Command, common: frozenset[str | None]) -
 def _children(
     command: click.Command, context: click.Context
 ) -> Iterator[tuple[str, click.Command]]:
-    if isinstance(command, BranchingVerb):
+    if isinstance(command, BranchingSubcommand):
         yield from ((name, load(entry)) for name, entry in command.entries.items())
     elif isinstance(command, click.Group):
         for name in command.list_commands(context):

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from tests.chaos.cluster import ChaosCluster
 from tests.checkers.history import DONE
-from tests.clients.http import EntroQ, V1Http
-from tests.clients.speaking import Address, Speaker, Told
-from tests.clients.text import TaskQ, V1Text
 from tests.support.processes.node import REPOSITORY, run_raftq
+from tests.workloads.http import EntroQ, V1Http
+from tests.workloads.speaking import Address, Speaker, Told
+from tests.workloads.text import TaskQ, V1Text
 
 # Several elections, nodes that start again, and one whose disk was full (half a minute).
 SERVE_S: Final = 60.0

@@ -16,8 +16,8 @@ from tests.chaos.aftermath import WORK_S, Aftermath
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.load import Load
 from tests.chaos.networks.api import HTTP
-from tests.clients.speaking import Address
 from tests.support.processes.node import REPOSITORY, run_raftq
+from tests.workloads.speaking import Address
 
 CALLS: Final = 500  # of the clients, between two steps
 _COMMAND_S: Final = 120.0

@@ -20,12 +20,12 @@ from tests.checkers.evidence import evidence
 from tests.checkers.history import DONE, HARNESS_ERROR, History
 from tests.checkers.queues import MAX_RUNNING, above_limit
 from tests.checkers.violations import violations
-from tests.clients.client import Client
-from tests.clients.kinds import LIMITED, NUMBERED, QUEUES
-from tests.clients.pool import DIALECTS, client_pool
-from tests.clients.speaking import Address
-from tests.clients.sqs import SqsClient
-from tests.clients.text import Numbered, V1Text
+from tests.workloads.client import Client
+from tests.workloads.kinds import LIMITED, NUMBERED, QUEUES
+from tests.workloads.pool import DIALECTS, client_pool
+from tests.workloads.speaking import Address
+from tests.workloads.sqs import SqsClient
+from tests.workloads.text import Numbered, V1Text
 
 LEASE_MS: Final = 2_000  # TaskQ's, which names none
 MAX_LISTING: Final = 10_000

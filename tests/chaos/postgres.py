@@ -27,13 +27,13 @@ from tests.chaos.options import OUTAGE_S, Options
 from tests.chaos.rounds import Result
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import DONE
-from tests.clients.sql import SqlProducer
-from tests.clients.text import V1Text
 from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import FAST, PostgresServer
 from tests.support.processes.hasty_raftqd import PROGRAM
 from tests.support.processes.node import NodeProcess
+from tests.workloads.sql import SqlProducer
+from tests.workloads.text import V1Text
 
 RECOVERY_S: Final = 90.0  # from the end of a fault until the standby streams and every node writes
 PROMOTION_S: Final = 10.0  # from a promotion until every node writes

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from tests.checkers.history import DONE, REFUSED, SQL_INSERT, History
 from tests.checkers.queues import links_of
 from tests.checkers.tasks import deleted, is_made, made
-from tests.clients.text import Numbered
+from tests.workloads.text import Numbered
 
 
 def evidence(history: History, limited_queue: str, undecided: Collection[str]) -> Counter[str]:

@@ -18,7 +18,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN, Call, History
-from tests.clients import values
+from tests.workloads import values
 
 NS_PER_MS: Final = 1_000_000
 # Log time may run a hundredth too fast or slow (``log_clock``); clocks may drift by as much in a run.

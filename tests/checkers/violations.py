@@ -11,8 +11,8 @@ from raftq_cluster.core.operations import MODIFY, Delete, Modify
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
 from tests.checkers import linearizability, queues, tasks
 from tests.checkers.history import DONE, Call, History
-from tests.clients.text import Numbered
-from tests.clients.values import is_whole, tag_of
+from tests.workloads.text import Numbered
+from tests.workloads.values import is_whole, tag_of
 
 _OF_ALL: Final = (tasks.total_queue, tasks.refused, tasks.done_once)
 _OF_ROWS: Final = (

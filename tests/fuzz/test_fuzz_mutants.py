@@ -15,7 +15,7 @@ from raftq.transport import failover, http
 from raftq.wire import export_file, formats
 from raftq_cluster.backends.raft import log_entries, messages
 from raftq_cluster.backends.raft.snapshots import incoming
-from raftq_cluster.backends.raft.storage import data_dir, hard_state, journal_recovery, snapshots
+from raftq_cluster.backends.raft.storage import data_dir, hard_state, snapshots, wal_recovery
 from raftq_cluster.backends.raft.storage.records import DamagedRange, Record
 from raftq_cluster.backends.raft.transport import handshake, inbound
 from raftq_cluster.backends.raft.transport.api import PeerError
@@ -77,7 +77,7 @@ def _raising(function: Callable[..., Any], refused: type[Exception]) -> Callable
 
 
 MUTANTS: Final[dict[str, tuple[Any, str, Any]]] = {
-    "journal": (journal_recovery, "parse_record", _unchecked_record),
+    "journal": (wal_recovery, "parse_record", _unchecked_record),
     "votes": (hard_state, "_parse_block", _unchecked_state),
     "identity": (data_dir, "_render", _rendered),
     "snapshot_file": (snapshots.SnapshotReader, "_read_chunk", _unchecked_chunk),

@@ -13,16 +13,16 @@ from raftq_cluster.core.outcomes import Claimed, TaskRow
 from raftq_cluster.service.protocol import numbered_tasks
 from tests.checkers.history import DONE
 from tests.checkers.queues import MAX_CLAIMS, MAX_RUNNING
-from tests.clients.client import Client, DocumentClient
-from tests.clients.features import FeatureClient, IntegerIdClient
-from tests.clients.generator import RequestGenerator
-from tests.clients.kinds import LIMITED, QUEUES, Poller, Producer, Reader, Worker
-from tests.clients.small import RegisterClient, Shared, SmallQueueClient, Step
-from tests.clients.speaking import Told
-from tests.clients.values import value_of
 from tests.simulation.clock import EPOCH_NS
 from tests.simulation.gateway import Direct, DirectTaskQ, Gateway, Rendered
 from tests.simulation.world import NS_PER_S
+from tests.workloads.client import Client, DocumentClient
+from tests.workloads.features import FeatureClient, IntegerIdClient
+from tests.workloads.generator import RequestGenerator
+from tests.workloads.kinds import LIMITED, QUEUES, Poller, Producer, Reader, Worker
+from tests.workloads.small import RegisterClient, Shared, SmallQueueClient, Step
+from tests.workloads.speaking import Told
+from tests.workloads.values import value_of
 
 CROWD_SHARE: Final = 0.02  # of inserts that are many at once, all due at the same moment
 CROWD: Final = 25

@@ -21,7 +21,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.limits import Limits
 from tests.simulation.checker import Checker

@@ -23,13 +23,13 @@ from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS
 from tests.checkers.history import DONE, REFUSED, UNKNOWN, History
-from tests.clients.features import GENERATED
-from tests.clients.speaking import BROKEN, NOBODY, NOT_DONE, SILENT, Told, outcome_of, refusal
-from tests.clients.text import Numbered
 from tests.simulation.clock import ProcessClock
 from tests.simulation.cluster import Cluster
 from tests.simulation.node import SimNode
 from tests.simulation.process import ProcessLoop
+from tests.workloads.features import GENERATED
+from tests.workloads.speaking import BROKEN, NOBODY, NOT_DONE, SILENT, Told, outcome_of, refusal
+from tests.workloads.text import Numbered
 
 CLIENT_S: Final = 9.0  # a client's patience
 # Nodes tell every caller within five seconds, and what they add for counting and long polls.

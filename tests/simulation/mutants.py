@@ -38,9 +38,9 @@ from raftq_cluster.backends.raft.snapshots import compaction, receiver, recovery
 from raftq_cluster.backends.raft.snapshots.compaction import Compactor
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.storage import errors
-from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
+from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
 from raftq_cluster.core.handlers import dead_lettering, idempotency, job_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
@@ -50,8 +50,8 @@ from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
-from raftq_cluster.service.quotas import Quota
-from raftq_cluster.service.storage_quotas import StorageQuotas
+from raftq_cluster.service.quotas.storage import StorageQuotas
+from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
 from tests.simulation.clients import RECORDED_CLIENTS
@@ -298,14 +298,14 @@ def free_value_files_written_during_a_snapshot(patch: Any) -> None:
 
 
 def count_what_is_dropped_twice(patch: Any) -> None:
-    drop_before = Journal.compact_before
+    drop_before = WriteAheadLog.compact_before
 
     def drop(self: Any, index: int) -> None:
         awaited = list(self._unsynced_numbers)
         drop_before(self, index)
         self._unsynced_numbers[:] = awaited
 
-    patch(Journal, "compact_before", drop)
+    patch(WriteAheadLog, "compact_before", drop)
 
 
 def let_followers_go_at_once(patch: Any) -> None:

@@ -237,7 +237,7 @@ class SimNetwork:
         self._follow()
         for peer, link in list(self._accepted.items()):
             identity = link.source.identity
-            if peer not in self._wanted and self.callbacks.check_admission(identity):
+            if peer not in self._wanted and self.callbacks.check_membership(identity):
                 self.fabric.break_link(link)
 
     @property
@@ -310,7 +310,7 @@ class SimNetwork:
         if (
             to != identity.node_id
             or hello.cluster_id != identity.cluster_id
-            or self.callbacks.check_admission(hello)
+            or self.callbacks.check_membership(hello)
         ):
             return "refused"
         incompatible, lost = (

@@ -21,7 +21,7 @@ from typing import Final
 
 from raftq_cluster.backends.api import AddMember
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values.source import SpillLimits
 from tests.simulation.mutants import MUTANTS, mutated
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options

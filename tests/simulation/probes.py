@@ -17,7 +17,9 @@ from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.snapshots import compaction, outgoing, receiver, sender
 from raftq_cluster.backends.raft.storage import memory_log, value_files
 from raftq_cluster.backends.raft.storage.records import RECORD_HEADER_BYTES
-from raftq_cluster.backends.raft.values import references, spiller
+from raftq_cluster.backends.raft.values import spiller
+from raftq_cluster.backends.values import references
+from raftq_cluster.backends.values.references import is_value_of
 from raftq_cluster.core import state
 from raftq_cluster.core.snapshots import digest
 from raftq_cluster.core.stored_value import Stored
@@ -28,9 +30,9 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 
-# Small portions: so snapshots of some ten kilobytes are taken and sent in many steps, and tasks that are due together
+# Small batches: so snapshots of some ten kilobytes are taken and sent in many steps, and tasks that are due together
 # arrive with several entries.
-PORTIONS: Final = (
+BATCHES: Final = (
     (state, "MAX_ARRIVALS", 9),
     (memory_log, "MAX_RUN_BYTES", 2 << 10),
     (value_files, "MAX_FILE_BYTES", 2 << 10),
@@ -106,41 +108,41 @@ class Probe:
         self.running = running
         self.engine = engine = running.engine
         self.core = engine.core
-        self.journal = running._files.store.journal
+        self.wal = running._files.store.wal
         self.written = written
         self._raft = raft
         self._life = node.process.name
         self._role = ""
         self._term = 0
         self._commit = self.core.commit_index
-        if gone := written.lacks(self.journal.memory):
+        if gone := written.lacks(self.wal.memory):
             if node.is_damaged:
                 node.on_lack(running)
             else:
-                raft.forgets(self._life, gone, self.journal.memory.last_index)
-        written.read_back(self.journal.memory)
+                raft.forgets(self._life, gone, self.wal.memory.last_index)
+        written.read_back(self.wal.memory)
         self._watch_log(engine._disk)
         self._watch_replica(running.applier)
         self._watch_values(running._files.store.values)
 
     def _watch_log(self, disk: Any) -> None:
-        journal, written, raft = self.journal, self.written, self._raft
+        wal, written, raft = self.wal, self.written, self._raft
         append, truncate_from, reset_to = disk.append, disk.truncate_from, disk.reset_to
 
         def watched_append(term: int, command: bytes) -> int:
-            before = journal.memory.last_term
+            before = wal.memory.last_term
             index = append(term, command)
             written.append(index, term)
             raft.written(self._life, index, term, before, crc32(command))
             return int(index)
 
         def watched_truncate(index: int) -> None:
-            raft.truncates(self._life, index, journal.memory, self.core.commit_index)
+            raft.truncates(self._life, index, wal.memory, self.core.commit_index)
             truncate_from(index)
             written.truncate_from(index)
 
         def watched_reset(index: int, term: int) -> None:
-            raft.resets(self._life, index, term, journal.memory)
+            raft.resets(self._life, index, term, wal.memory)
             reset_to(index, term)
             written.reset(index)
 
@@ -227,17 +229,17 @@ class Probe:
             number, offset, _, size = stored.location()
             path = files.path(number)
             values[stored] = disk.content(path)[offset:][:size] if path in paths else b""
-            if not value_files.is_value_of(stored, values[stored]):
+            if not is_value_of(stored, values[stored]):
                 self._note_unreadable(f"{path.name} at byte {offset}")
                 return None
         return references.replace_in_records(records, values.__getitem__)
 
     def data_at(self, index: int) -> bytes:
         """Return the data of an entry, without a call to the disk that a fault could hit."""
-        for paged in self.journal.memory.paged_run(index)[:1]:
-            segment = self.node.disk.content(self.journal._directory.path(paged.segment))
+        for paged in self.wal.memory.paged_run(index)[:1]:
+            segment = self.node.disk.content(self.wal._directory.path(paged.segment))
             return segment[paged.offset + RECORD_HEADER_BYTES :][: paged.size]
-        return self.journal.memory.entry(index)[1]
+        return self.wal.memory.entry(index)[1]
 
     def look(self) -> None:
         """See what has changed in a turn of the process."""
@@ -246,7 +248,7 @@ class Probe:
         if (role, term) != (self._role, self._term):
             raft.in_term(self._life, self._term, term)
             if role == "leader":
-                raft.leads(self.node.name, self._life, term, self.journal.memory)
+                raft.leads(self.node.name, self._life, term, self.wal.memory)
                 self.node.cluster.note_clocks()
             self.node.cluster.world.note(f"{self.node.name} is {role} of term {term}")
             self._role, self._term = role, term
@@ -300,6 +302,6 @@ def probing() -> Iterator[None]:
         stack.enter_context(patch(pysyncobj_overrides, "installed_library", return_value=library))
         stack.enter_context(patch(gc_scheduler, "gc"))  # the garbage is the simulation's
         stack.enter_context(patch(digest, "canonical_bytes", Packing().pack))
-        for module, name, size in PORTIONS:
+        for module, name, size in BATCHES:
             stack.enter_context(patch(module, name, size))
         yield

@@ -101,7 +101,7 @@ class Raft:
 
     def commits(self, probe: Any, before: int, commit: int) -> None:
         """A node takes entries for committed: those behind ``before``."""
-        life, log = probe._life, probe.journal.memory
+        life, log = probe._life, probe.wal.memory
         if commit < before:
             self._report(f"{life} takes back commits: {before} to {commit}")
         for index in range(max(before, log.base_index) + 1, min(commit, log.last_index) + 1):

@@ -24,8 +24,8 @@ from tests.simulation.options import Options
 from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, undisturbed
 from tests.support.virtual.engine_group import EngineGroup
 from tests.support.virtual.held_disk import LogEmptiedError
-from tests.support.virtual.journal_node import JournalNode
 from tests.support.virtual.raft_operations import put, take
+from tests.support.virtual.wal_node import WalNode
 
 Script = Callable[[], Coroutine[Any, Any, str] | str]
 
@@ -293,14 +293,14 @@ async def what_may_be_done_is_unknown() -> str:
 
 def what_is_dropped_counts_once() -> str:
     """A sync is under way while a snapshot lets go of entries that it covers, and others follow."""
-    node = JournalNode()
+    node = WalNode()
     node.append(b"a", b"b")
-    number = node.journal.last_number
-    node.journal.begin_sync()
+    number = node.wal.last_number
+    node.wal.begin_sync()
     node.append(b"c", b"d")
-    node.journal.compact_before(3)
-    node.journal.end_sync(number)
-    count = node.journal.durable_index
+    node.wal.compact_before(3)
+    node.wal.end_sync(number)
+    count = node.wal.durable_index
     return "" if count == 2 else f"a sync of two entries has made {count} durable"
 
 

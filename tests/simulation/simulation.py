@@ -23,7 +23,6 @@ from raftq_cluster.service.service import Service
 from tests.checkers import tasks
 from tests.checkers.history import DONE
 from tests.checkers.violations import violations
-from tests.clients.client import Client
 from tests.simulation.backlog import Backlog, random_shape
 from tests.simulation.clients import client_pool
 from tests.simulation.cluster import Cluster
@@ -38,6 +37,7 @@ from tests.simulation.probes import probing
 from tests.simulation.process import ProcessLoop
 from tests.simulation.world import World
 from tests.support.state_machine.later_version import LATER
+from tests.workloads.client import Client
 
 CLIENTS_AFTER_S: Final = 1.2
 FORMING_FAULTS_AFTER_S: Final = 0.05  # in some runs, faults begin while the cluster forms

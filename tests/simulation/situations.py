@@ -13,7 +13,7 @@ from unittest import mock
 from raftq.wire import documents as wire
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import BackendError, RaiseFormat
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import leases
 from raftq_cluster.core.machine import Machine
@@ -23,8 +23,6 @@ from raftq_cluster.core.permissions import INSERT
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.protocol import requests
 from tests.checkers.history import DONE
-from tests.clients.kinds import LIMITED
-from tests.clients.speaking import Told
 from tests.simulation import cluster
 from tests.simulation.backlog import Backlog, Shape
 from tests.simulation.cluster import Cluster
@@ -37,6 +35,8 @@ from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation, undisturbed
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify, renew, target
+from tests.workloads.kinds import LIMITED
+from tests.workloads.speaking import Told
 
 STRIKE_S: Final = 2.0
 _WORK: Final = (0, 1, 4, 5)  # two producers and two workers

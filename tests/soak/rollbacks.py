@@ -8,7 +8,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
-from raftq.wire.workflows import Waits
+from raftq.wire.journal.entries import Waits
 from tests.chaos.faults.context import FaultContext
 from tests.soak.application import Shop, payload_of
 from tests.soak.events import Acknowledged, RolledBack, Submitted

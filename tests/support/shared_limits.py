@@ -162,13 +162,13 @@ _NOT_SHARED: Final = """
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES
     service.protocol.task_logs MAX_RESULT_NESTING MAX_CHUNKS
-    service.protocol.timelines MAX_ROWS MAX_VALUE_BYTES
-    service.protocol.workflow_status MAX_NAMED
+    service.workflows.timelines MAX_ROWS MAX_VALUE_BYTES
+    service.workflows.status MAX_NAMED
     service.service MAX_QUICK_READ_IDS MAX_LISTED_IDS
-    service.storage_quotas MAX_CAPS_SENT
+    service.quotas.storage MAX_CAPS_SENT
     service.verbs MAX_LOG_PAGE_BYTES
     service.workers MAX_CLAIMS
-    service.workflows MAX_OPEN_CHILDREN MAX_TRIES MAX_READ_BYTES MAX_READ_ENTRIES MAX_READ_ITEMS
+    service.workflows.actions MAX_OPEN_CHILDREN MAX_TRIES MAX_READ_BYTES MAX_READ_ENTRIES MAX_READ_ITEMS
     shards.connection MAX_SILENT_CHECKS
     shards.mover MAX_NAMES
     shards.shard_file MAX_FILE_BYTES MAX_SHARDS MAX_PORT

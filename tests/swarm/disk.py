@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.snapshots import decode_local_chunk, encode_local_chunk
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.snapshot import CHUNK, TASK_KINDS

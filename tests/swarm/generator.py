@@ -68,7 +68,7 @@ _PREREQUISITES: Final = {
     "retention_ms": "/sqs/a queue", "/sqs/a": "retention_ms", "batches_groups": "order group batches max_running",
 }  # fmt: skip
 _CARRY_LOGS: Final = ("ConcurrentSnapshot", "Migrate", "Import", "MovePrefix", "/a/done/gc=0")
-_ADMISSION_LIMITS: Final = (
+_LIVE_LIMITS: Final = (
     "max_running",
     "max_running_per_group",
     "rate",
@@ -126,7 +126,7 @@ class Generator:
         if self._has_logs:
             enabled.add(pick(_CARRY_LOGS))
         if self._has_reruns:
-            enabled |= {"task_keys", "group", pick(_ADMISSION_LIMITS)}
+            enabled |= {"task_keys", "group", pick(_LIVE_LIMITS)}
         for _ in range(2):  # prerequisites have some of their own
             enabled.update(*[_PREREQUISITES.get(name, "").split() for name in enabled])
         self._enabled = enabled
@@ -239,7 +239,7 @@ class Generator:
         if task is not None and task.id in self._machine.logs and self._random.random() < 0.5:
             code = self._pick(("failed", "needs_fork", "undo_failed", "incompatible"))
             failure = {"queue": "/a/err", "err": "boom", "reason_code": code}
-            fields = {"queue": task.traits.origin, "err": ""} if task.traits.origin else failure
+            fields = {"queue": task.shared.origin, "err": ""} if task.shared.origin else failure
             change = op.Change(task.id, 0, arrival=op.DELAY, **fields)
             return Entry([[op.Modify(op.MODIFY, (), HOLDER, changes=[change])]])
         insert = op.Insert(
@@ -335,7 +335,7 @@ class Generator:
     def _contest_slot(self) -> Entry | None:
         """Sometimes take the next step towards a late renewal in a group that has no slot left."""
         for task in self._machine.tasks.values():
-            queue, group = task.queue, task.traits.group
+            queue, group = task.queue, task.shared.group
             if not (group and queue.max_running_per_group and task.work.claims):
                 continue
             if self._random.random() < 0.5:
@@ -550,7 +550,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "cancelled": _one_of("", "forged"),
     "duplicate": _one_of(False, True),
     "moved_at": _one_of(0, 1),
-    "admitted": lambda _, earlier: earlier["replaced"],
+    "started": lambda _, earlier: earlier["replaced"],
     "suspended": lambda _, earlier: earlier["replaced"],
     "OptionalFields.parent": lambda _, earlier: "a" * earlier["duplicate"],
     "parent_stamp": lambda _, earlier: int(earlier["duplicate"]),

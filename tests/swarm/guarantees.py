@@ -32,9 +32,9 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.rates import parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
-from tests.swarm.admission import AdmissionChecker, goes_on, is_admitted
 from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
+from tests.swarm.live_limits import LiveLimitChecker, goes_on, is_started
 from tests.swarm.mail import MailChecker
 from tests.swarm.needs import NeedChecker
 from tests.swarm.steps import is_finished, require
@@ -129,14 +129,14 @@ class GuaranteeChecker:
         self._grace = (0, 0)  # leases from before the first time last until the second
         # Queues whose waiting claims know that they have claimable tasks.
         self._announced: set[str] = set()
-        self._marks = machine.history.marks  # of the current entry
-        self._marks_seen = 0
+        self._history = machine.history.events  # of the current entry
+        self._history_seen = 0
         self._declared: set[str] = set()  # the queues whose history a doc has turned on
         self._logs = LogChecker(machine)
         self._streams = StreamChecker(machine)
         self._needs = NeedChecker(machine)
         self._mail = MailChecker(machine)
-        self._admission = AdmissionChecker(machine)
+        self._live_limits = LiveLimitChecker(machine)
         self._forget_history()
 
     def _forget_history(self) -> None:
@@ -144,7 +144,7 @@ class GuaranteeChecker:
         self._streams.start_over()
         self._needs.start_over()
         self._mail.start_over()
-        self._admission.start_over()
+        self._live_limits.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
         self._responses: dict[
             str, tuple[bytes, int, Any]
@@ -192,23 +192,23 @@ class GuaranteeChecker:
                     entered_ms = _fields(row).moved_at or row.created
                     require(entered_ms == machine.now_ms, "a retention starts early", row)
             self._check_dependencies(before, after)
-            self._check_marks(before, after)
+            self._check_history(before, after)
         self._logs.check()
         self._streams.check(operation, outcome, before)
         self._needs.check(operation, outcome, before)
         self._mail.check(operation, outcome)
-        self._admission.check(operation, outcome)
-        self._marks_seen, self._declared = len(self._marks), _with_history(machine)
+        self._live_limits.check(operation, outcome)
+        self._history_seen, self._declared = len(self._history), _with_history(machine)
         return before, after
 
-    def _check_marks(self, before: Rows, after: Rows) -> None:
-        """Check that a task which leaves a queue with history has a mark with its last state, and no other task has."""
+    def _check_history(self, before: Rows, after: Rows) -> None:
+        """Check that a task which leaves a queue with history has a history event with its last state, and no other task has."""
         machine = self._machine
-        marks = self._marks[self._marks_seen :]
+        records = self._history[self._history_seen :]
         left = [
-            mark.before
-            for mark in marks
-            if mark.after is None or mark.after.queue != mark.before.queue
+            record.before
+            for record in records
+            if record.after is None or record.after.queue != record.before.queue
         ]
         # The version can be later: TaskQ's ``nack`` releases a cancelled task, and then ends it.
         marked = {(row.id, row.queue): row.version for row in left}
@@ -222,7 +222,7 @@ class GuaranteeChecker:
                 is_marked = marked.get((id_, row.queue), -1) >= row.version
                 # New settings reach a queue that no operation names a few entries later.
                 is_right = is_marked == is_recorded or machine.pending_patterns
-                require(is_right, "the history misses a task, or has one too many", row, marks)
+                require(is_right, "the history misses a task, or has one too many", row, records)
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -231,7 +231,7 @@ class GuaranteeChecker:
         machine = self._machine
         last_ms, had_outage = machine.now_ms, machine.grace.is_interrupted
         held = [task for task in self._served() if task.is_held()]
-        self._marks, self._marks_seen = machine.history.marks, 0
+        self._history, self._history_seen = machine.history.events, 0
         begin()
         now_ms = machine.now_ms
         before, after = self._observe()
@@ -307,7 +307,7 @@ class GuaranteeChecker:
             has_failed |= {one: one.is_cancelled() for one in ended if one not in has_failed}
             self._ended.update(ended)
             if tasks.get(task.id) is task and before[task.id].version == task.version:
-                remaining = task.traits.after or ()
+                remaining = task.shared.after or ()
                 early = [
                     id_
                     for id_, one in awaited.items()
@@ -531,7 +531,7 @@ class GuaranteeChecker:
                 not self._must_stop(old) or is_finished(old), "a cancelled task is claimed", old
             )
             require(not settings.paused, "a task is claimed from a paused queue", old)
-            if is_admitted(old):
+            if is_started(old):
                 continue
             if settings.order == "strict" and row.group:
                 same = [
@@ -540,11 +540,11 @@ class GuaranteeChecker:
                     if (one.queue, one.group) == (row.queue, row.group)
                 ]
                 started = [
-                    one for one in same if (one.claims and one.at > now_ms) or is_admitted(one)
+                    one for one in same if (one.claims and one.at > now_ms) or is_started(one)
                 ]
                 require(not started, "a task overtakes another in strict order", old, started)
             self._spend(row)
-        starts = tuple(row for row in outcome.tasks if not is_admitted(before[row.id]))
+        starts = tuple(row for row in outcome.tasks if not is_started(before[row.id]))
         self._check_batches(claim, Claimed(starts))
         ready = [
             row for row in self._rows.values() if row.queue in claim.queues and row.at <= now_ms
@@ -562,7 +562,7 @@ class GuaranteeChecker:
                 [count for (queue, _), count in served.items() if queue == row.queue], default=0
             )
             require(
-                most <= served[row.queue, (row.group, is_admitted(row))] + 1,
+                most <= served[row.queue, (row.group, is_started(row))] + 1,
                 "groups are not served round-robin",
                 outcome,
             )
@@ -583,9 +583,9 @@ class GuaranteeChecker:
                 skipped = [
                     one.id
                     for one in task.queue.ready
-                    if one.traits.group == row.group
+                    if one.shared.group == row.group
                     and one.seq < task.seq
-                    and not is_admitted(one.row())
+                    and not is_started(one.row())
                 ]
                 require(not skipped, "a batch skips a task", outcome, skipped)
 
@@ -597,7 +597,7 @@ class GuaranteeChecker:
             row.group and (settings.max_running_per_group or settings.rate_per_group),
             row.group and settings.order == "strict",
         )
-        return bool(settings.paused) or (any(limits) and not is_admitted(row))
+        return bool(settings.paused) or (any(limits) and not is_started(row))
 
     def _rate(self, queue: str, group: str) -> str | None:
         settings = self._machine.settings.resolve(queue)
@@ -616,11 +616,11 @@ class GuaranteeChecker:
                 self._buckets[row.queue, group] = (text, rate.consume(empty_at_us, now_ms))
 
     def _held(self) -> list[tuple[str, str]]:
-        """Return the queue and group of each held or admitted task. A lease counts until an entry has processed its expiry."""
+        """Return the queue and group of each held or started task. A lease counts until an entry has processed its expiry."""
         held = [
-            task for task in self._machine.tasks.values() if task.is_held() or task.traits.admitted
+            task for task in self._machine.tasks.values() if task.is_held() or task.shared.started
         ]
-        return [(task.queue.name, group) for task in held for group in {"", task.traits.group}]
+        return [(task.queue.name, group) for task in held for group in {"", task.shared.group}]
 
     def _check_limits(self, before: list[tuple[str, str]], after: list[tuple[str, str]]) -> None:
         """Check that no operation raises a number of held tasks above its limit."""

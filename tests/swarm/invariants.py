@@ -22,8 +22,8 @@ from raftq_cluster.core.tables.task_lists import WAITING
 from raftq_cluster.core.tables.task_logs import names_bytes
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL
-from tests.swarm.admission import goes_on, is_admitted
 from tests.swarm.guarantees import SQS_QUEUE, deadline_ms, retention_end_ms
+from tests.swarm.live_limits import goes_on, is_started
 from tests.swarm.steps import require
 
 
@@ -54,15 +54,15 @@ def check_invariants(machine: Machine) -> None:
 def _check_overhead(machine: Machine, tasks: list[Task]) -> None:
     grouped = [queue.groups for queue in machine.queues.values() if queue.groups is not None]
     recounted = sum(groups.overhead_bytes() for groups in grouped) + sum(
-        overhead.traits_bytes(task.traits)
+        overhead.shared_bytes(task.shared)
         + overhead.WORK_BYTES * (task.work is not NO_WORK)
-        + overhead.BLOCKED_BYTES * bool(task.traits.after)
+        + overhead.BLOCKED_BYTES * bool(task.shared.after)
         + overhead.REFERENCE_BYTES * (not isinstance(task.value, bytes))
         for task in tasks
     )
     for logs in machine.logs.values():
         recounted += overhead.LOGS_BYTES + overhead.CHUNK_BYTES * len(logs.chunks())
-    recounted += overhead.WORKFLOW_BYTES * sum(task.traits.kind == WORKFLOW for task in tasks)
+    recounted += overhead.WORKFLOW_BYTES * sum(task.shared.kind == WORKFLOW for task in tasks)
     recounted += overhead.SECTION_BYTES * sum(map(len, machine.workflows.functions.values()))
     _equal("overhead", machine.overhead.size_bytes, recounted)
     for queue in machine.queues.values():
@@ -99,12 +99,12 @@ def _values(machine: Machine, task: Task) -> list[Value]:
 
 
 def _size_bytes(machine: Machine, task: Task) -> int:
-    fields = OptionalFields(*task.traits.optional)
-    texts = (*_values(machine, task), task.traits.err, fields.headers, fields.key)
+    fields = OptionalFields(*task.shared.optional)
+    texts = (*_values(machine, task), task.shared.err, fields.headers, fields.key)
     need_bytes = NEED_BYTES * len(fields.needs.split())
     name_bytes = names_bytes(machine.logs_of(task.id).only_signals)
     return (
-        sum(map(len, texts)) + need_bytes + name_bytes + LINK_BYTES * len(task.traits.after or ())
+        sum(map(len, texts)) + need_bytes + name_bytes + LINK_BYTES * len(task.shared.after or ())
     )
 
 
@@ -167,18 +167,18 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
             max(task.work.claims for task in tasks),
         ),
     )
-    admitted = [task for task in tasks if is_admitted(task.row())]
+    started = [task for task in tasks if is_started(task.row())]
     _equal(
-        "admitted workflows",
+        "started workflows",
         (stats.running or stats.claimed, stats.woken or 0),
-        (len({*admitted, *filter(Task.is_held, tasks)}), len({*admitted} & {*ready})),
+        (len({*started, *filter(Task.is_held, tasks)}), len({*started} & {*ready})),
     )
     delayed = [task for task in tasks if task.pos < 0 and not task.is_held()]
-    blocked = {task.id for task in delayed if task.traits.after}
+    blocked = {task.id for task in delayed if task.shared.after}
     _equal("blocked tasks", queue.blocked, blocked)
-    retrying = {task.id for task in delayed if task.traits.err and not task.has_ended()}
+    retrying = {task.id for task in delayed if task.shared.err and not task.has_ended()}
     _equal("retrying tasks", queue.retrying, retrying - blocked)
-    suspended = {task.id for task in delayed if is_suspended(task.traits.optional)}
+    suspended = {task.id for task in delayed if is_suspended(task.shared.optional)}
     _equal("suspended tasks", queue.suspended, suspended - retrying - blocked)
     _equal("ready tasks", Counter(queue.ready), Counter(ready))
     _equal("waiting tasks", Counter(queue.waiting), Counter(set(tasks) - set(ready)))
@@ -197,18 +197,18 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
 
 def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
     if queue.groups is None:
-        _equal("groups", {task.traits.group for task in tasks}, {""})
+        _equal("groups", {task.shared.group for task in tasks}, {""})
         return
-    admitted = {task for task in tasks if is_admitted(task.row())}
-    held = Counter(task.traits.group for task in tasks if task.is_held() or task in admitted)
-    tasks = [task for task in tasks if task not in admitted]
+    started = {task for task in tasks if is_started(task.row())}
+    held = Counter(task.shared.group for task in tasks if task.is_held() or task in started)
+    tasks = [task for task in tasks if task not in started]
     retrying = {
-        task.traits.group
+        task.shared.group
         for task in tasks
         if task.pos <= WAITING and task.work.claims and not task.is_held()
     }
-    claimable = sum(task.pos >= 0 for task in admitted)
-    for group, ready in Counter(task.traits.group for task in tasks if task.pos >= 0).items():
+    claimable = sum(task.pos >= 0 for task in started)
+    for group, ready in Counter(task.shared.group for task in tasks if task.pos >= 0).items():
         if not group:
             claimable += ready
         elif queue.order == "strict" and group in retrying:
@@ -223,12 +223,12 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
     indexed = {
         (id_, dependent) for id_, dependents in links.dependents.items() for dependent in dependents
     }
-    _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.traits.after or ()})
-    needs = [OptionalFields(*it.traits.optional).needs for it in tasks if not it.has_ended()]
+    _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.shared.after or ()})
+    needs = [OptionalFields(*it.shared.optional).needs for it in tasks if not it.has_ended()]
     _equal("needed tasks", links.needed, dict(Counter("".join(needs).split())))
     require(links.failures.keys() <= links.ended, "an export would lose a failure", links.failures)
     blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
-    _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
+    _equal("blocked tasks", blocked, [task.id for task in tasks if task.shared.after])
     per_entry = (machine.events, machine.claims_to_wake, machine.touched, machine.logged)
     require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
 
@@ -236,7 +236,7 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
 def _check_workflow_index(machine: Machine, tasks: list[Task]) -> None:
     expected: dict[str, dict[str, list[Task]]] = {}
     for task in sorted(tasks, key=lambda task: (task.created, task.id)):
-        if task.traits.kind == WORKFLOW:
+        if task.shared.kind == WORKFLOW:
             awaits = task.queue.role == "work" and b"signals" in machine.logs_of(task.id).status
             sections = expected.setdefault(work_queue_of(task.queue.name), {})
             sections.setdefault(AWAITS_SIGNAL if awaits else task.queue.role, []).append(task)
@@ -250,7 +250,7 @@ def _check_workflow_index(machine: Machine, tasks: list[Task]) -> None:
 def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:
     latest, running = [], []
     for task in tasks:
-        fields = OptionalFields(*task.traits.optional)
+        fields = OptionalFields(*task.shared.optional)
         scoped = (fields.key_queue, fields.key)
         require(bool(fields.key) == bool(fields.key_queue), "a key has no queue", task.row())
         if fields.key and not fields.replaced:
@@ -258,7 +258,7 @@ def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:
         elif fields.key and not task.has_ended():
             running.append((scoped, task.id))
         if (fields.cancelled or fields.replaced) and not task.has_ended():
-            is_stopping = task.is_held() or bool(fields.cancelled and task.traits.after)
+            is_stopping = task.is_held() or bool(fields.cancelled and task.shared.after)
             # The logs of a copy can arrive after its task.
             is_copy = machine.import_progress is not None or not machine.find_task(task.id)
             is_stopping = is_stopping or is_copy or goes_on(machine, task.row())
@@ -276,9 +276,9 @@ def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:
 def _check_failures(machine: Machine, tasks: list[Task]) -> None:
     times: dict[tuple[str, str, str], list[int]] = {}
     for task in tasks:
-        has_failed = task.traits.origin or (task.traits.err and not task.has_ended())
+        has_failed = task.shared.origin or (task.shared.err and not task.has_ended())
         if has_failed and not machine.prefixes.is_away(task.queue.name):
-            error = (task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))
+            error = (task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))
             times.setdefault(error, []).append(task.modified)
     counted = {
         row[:3]: (row.tasks, row.first, row.last)
@@ -292,7 +292,7 @@ def _check_dead_children(machine: Machine, tasks: list[Task]) -> None:
     recounted = [
         (parent.queue.name, task.id)
         for task in tasks
-        if task.traits.origin
+        if task.shared.origin
         and not machine.prefixes.is_away(task.queue.name)
         and (parent := machine.parent_of(task))
     ]

@@ -145,7 +145,7 @@ class MailChecker:
         if not any(task.id == id_ and record.type == SIGNAL for task, record in mail):
             return first == id_ or (self._has_started_over and not first)
         original = self._machine.tasks.get(first)
-        is_forked = original and OptionalFields(*original.traits.optional).reason_code == "forked"
+        is_forked = original and OptionalFields(*original.shared.optional).reason_code == "forked"
         require(
             bool(first == id_ or until_ms <= now_ms or is_forked),
             "a signal reaches two workflows",
@@ -173,7 +173,7 @@ class MailChecker:
                 if parent.pos != DELETED:
                     expected.append((parent.id, child.id, self._reason_code(child, modify)))
             elif child.is_dead_lettered() and child.queue.name != self._before[child].row.queue:
-                code = OptionalFields(*child.traits.optional).reason_code
+                code = OptionalFields(*child.shared.optional).reason_code
                 owes_undos = self._machine.has_journal(child) and code not in (
                     "failed",
                     "needs_fork",
@@ -193,7 +193,7 @@ class MailChecker:
             require(is_right, "an outcome has another result", record)
 
     def _reason_code(self, child: Task, modify: op.Modify) -> str:
-        fields = OptionalFields(*child.traits.optional)
+        fields = OptionalFields(*child.shared.optional)
         if fields.cancelled:
             return fields.reason_code
         if child.pos != DELETED:
@@ -238,8 +238,8 @@ class MailChecker:
 
     def _check_sleeps(self) -> None:
         for task, sleep in list(self._sleeps.items()):
-            is_delayed = task.pos != DELETED and task.state() == "delayed" and not task.traits.after
-            is_suspended = OptionalFields(*task.traits.optional).suspended
+            is_delayed = task.pos != DELETED and task.state() == "delayed" and not task.shared.after
+            is_suspended = OptionalFields(*task.shared.optional).suspended
             # TaskQ's ``nack`` ends a suspension even if it happens to set the same time.
             is_nacked = self._is_settling and task.version != self._before[task].row.version
             if is_delayed and (task.queue.name, task.at) == sleep[:2] and not is_nacked:
@@ -248,7 +248,7 @@ class MailChecker:
             else:
                 del self._sleeps[task]
         for task in self._before.keys() - self._sleeps.keys():
-            is_suspended = task.pos != DELETED and OptionalFields(*task.traits.optional).suspended
+            is_suspended = task.pos != DELETED and OptionalFields(*task.shared.optional).suspended
             require(not is_suspended, "a suspension lasts too long", task.row())
 
     # --- workflows that have begun ---------------------------------------------------------------
@@ -269,7 +269,7 @@ class MailChecker:
         self, modify: op.Modify, cancelled: list[Task], mail: list[tuple[Task, LogRecord]]
     ) -> None:
         for task in cancelled:
-            is_awake = task.state() != "delayed" and (task.is_held() or not task.traits.origin)
+            is_awake = task.state() != "delayed" and (task.is_held() or not task.shared.origin)
             has_mail = self._machine.logs_of(task.id).has_unread_cancel()
             require(is_awake and has_mail, "a cancellation does not reach a workflow", task.row())
         told = [task for task, record in mail if record.type == CANCEL]
@@ -291,7 +291,7 @@ class MailChecker:
 
 def _is_ended_by_rule(task: Task, row: TaskRow, modify: op.Modify) -> bool:
     """Return whether the machine may take a live workflow out of its queue, for a reason that its owner has chosen."""
-    old, new = OptionalFields(*row.optional), OptionalFields(*task.traits.optional)
+    old, new = OptionalFields(*row.optional), OptionalFields(*task.shared.optional)
     keys = [
         (insert.queue, key_of(insert.optional)) for insert in starmap(op.Insert, modify.inserts)
     ]

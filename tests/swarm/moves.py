@@ -35,9 +35,9 @@ def is_inseparable(machine: Machine) -> bool:
     """
     inside = {task for task in machine.tasks.values() if is_moved(task.queue.name)}
     outside = [task for task in machine.tasks.values() if task not in inside]
-    keys = [OptionalFields(*task.traits.optional) for task in inside]
+    keys = [OptionalFields(*task.shared.optional) for task in inside]
     has_outside_key = any(one.key and not is_moved(one.key_queue) for one in keys)
-    awaited = {id_ for task in inside for id_ in task.traits.after or ()}
+    awaited = {id_ for task in inside for id_ in task.shared.after or ()}
     return (
         has_outside_key
         or not inside.isdisjoint(map(machine.parent_of, outside))

@@ -63,7 +63,7 @@ class NeedChecker:
             (task, other.id, other.created)
             for task in self._tasks.values()
             for other in self._tasks.values()
-            if f"{other.id}@{other.created}" in OptionalFields(*task.traits.optional).needs.split()
+            if f"{other.id}@{other.created}" in OptionalFields(*task.shared.optional).needs.split()
         ]
         # By child: its parent, and where the parent's journal began when the child last ran.
         self._parents = {
@@ -121,7 +121,7 @@ class NeedChecker:
             return False
         if parent.has_ended():
             return _is_failed_child(parent) and (was or self._is_needed(parent))
-        return reason_code_of(parent.traits.optional) != "needs_fork"
+        return reason_code_of(parent.shared.optional) != "needs_fork"
 
     def _check_collection(self, task: Task, row: TaskRow) -> None:
         if task.pos == DELETED:
@@ -135,6 +135,6 @@ class NeedChecker:
 
 
 def _is_failed_child(task: Task) -> bool:
-    fields = OptionalFields(*task.traits.optional)
+    fields = OptionalFields(*task.shared.optional)
     has_failed = bool(fields.parent and fields.cancelled) and fields.reason_code == "failed"
-    return has_failed and task.has_ended() and task.traits.kind == WORKFLOW
+    return has_failed and task.has_ended() and task.shared.kind == WORKFLOW

@@ -165,7 +165,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a late renewal ignores max_running_per_group": (
         leases._reason_lost,
-        "task.queue.group_free_slots(task.traits.group)",
+        "task.queue.group_free_slots(task.shared.group)",
         "1",
         "too many tasks are held",
         711,
@@ -270,7 +270,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "mail wakes no workflow": (
         State.post,
-        "if is_suspended(task.traits.optional)",
+        "if is_suspended(task.shared.optional)",
         "if False",
         "a wake-up is lost",
         3,
@@ -340,14 +340,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a first append admits no workflow": (
         task_logs.append_all,
-        "state.admit(task)",
+        "state.note_start(task)",
         "pass",
         "a workflow has no place, or keeps one",
         5,
     ),
     "a workflow keeps its place in a move": (
         modification._as_moved,
-        "is_admitted(row.optional)",
+        "is_started(row.optional)",
         "False",
         "a workflow has no place, or keeps one",
         49,
@@ -366,11 +366,11 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "a claim exceeds a rate",
         38,
     ),
-    "a restore counts no admitted workflow": (
+    "a restore counts no started workflow": (
         State.enter_queue,
-        "queue.count_admitted(task, 1)",
+        "queue.count_started(task, 1)",
         "queue.use_groups()",
-        "recount differs: admitted workflows",
+        "recount differs: started workflows",
         49,
     ),
     "a replaced workflow ends at its next release": (

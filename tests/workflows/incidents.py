@@ -100,7 +100,7 @@ class DisturbedRun(Run):
             key = raftq.current_step().key
             if self._first_keys.setdefault(id_, key) != key:
                 self.ledger.violations.append(f"the first step of {id_} has another key")
-        group = known.running[id_] = tasks[id_].traits.group * (self._setting != "max_running")
+        group = known.running[id_] = tasks[id_].shared.group * (self._setting != "max_running")
         live = {it: tasks[it].queue.name for it in known.started if it in tasks}
         running = [
             it for it in known.running if known.running[it] == group and live.get(it) == QUEUE

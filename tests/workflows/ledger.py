@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 
 import raftq
-from raftq.wire.workflows import TimelineStep
+from raftq.wire.journal.entries import TimelineStep
 from raftq.workflows import WorkflowReport
 from tests.workflows.programs import DeclinedError, Interpreter, Node, Program, World
 

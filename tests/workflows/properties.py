@@ -10,8 +10,8 @@ from random import Random
 
 import msgspec
 
-from raftq.wire.workflow_api import WorkflowReport
-from raftq.wire.workflows import Cancel, Failed, decode_entry
+from raftq.wire.journal.entries import Cancel, Failed, decode_entry
+from raftq.wire.workflows import WorkflowReport
 from raftq.workflows.machine import Machine
 from tests.workflows.programs import Program, World, app_of, generate, signal_value, with_undos
 from tests.workflows.releases import Deploys

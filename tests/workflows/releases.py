@@ -12,8 +12,8 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 import raftq
-from raftq.wire import workflows as wire
-from raftq.wire.workflow_api import ANY_SIGNAL
+from raftq.wire.journal import entries as wire
+from raftq.wire.workflows import ANY_SIGNAL
 from raftq.workflows import CodeChanged
 from raftq.workflows.journal import read_journal
 from tests.workflows.ledger import Accountant, Ledger

@@ -16,8 +16,8 @@ from unittest import mock
 
 import raftq
 from raftq.testing.memory import MemoryQueue, _MemoryTransport
-from raftq.wire import workflows as wire
-from raftq.wire.workflow_api import DeliveryReply
+from raftq.wire.journal import entries as wire
+from raftq.wire.workflows import DeliveryReply
 from raftq.worker import worker
 from raftq.workflows import WorkflowReport, definition, replay_cache, runner
 from raftq.workflows.journal import read_journal

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftq.wire import forks
+from raftq.wire.journal import forks
 from raftq.workflows import compatibility
 from tests.support.mutation import mutate
 from tests.workflows import incidents, operators, properties, residency, streams

@@ -1,6 +1,6 @@
 """The columns of the tables that the command prints: headers, order, alignment and text.
 
-Each table, such as ``TASKS``, is a :class:`TableLayout` that a verb passes to ``Printer.rows``.
+Each table, such as ``TASKS``, is a :class:`TableLayout` that a subcommand passes to ``Printer.rows``.
 
 Values, errors and names are untrusted input. Control characters in them are escaped, so that a task cannot manipulate
 your terminal.

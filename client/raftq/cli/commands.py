@@ -1,7 +1,7 @@
-"""The table of subcommands (verbs), and the click classes that load them and write their help.
+"""The table of subcommands, and the click classes that load them and write their help.
 
-:class:`LazyGroup` is a command that has verbs, such as ``raftq`` or ``raftq cluster``. :class:`Verb` is an ordinary
-verb. :class:`BranchingVerb` has both arguments and verbs of its own, which a click group cannot have.
+:class:`LazyGroup` is a command that has subcommands, such as ``raftq`` or ``raftq cluster``. :class:`Subcommand` is an ordinary
+subcommand. :class:`BranchingSubcommand` has both arguments and subcommands of its own, which a click group cannot have.
 
 The module of a subcommand is imported only when it is used, so that ``--help`` is fast.
 ``tests/unit/cli/test_cli_shell.py`` checks which modules are imported.
@@ -18,11 +18,13 @@ import click
 class Entry(NamedTuple):
     """One subcommand."""
 
-    location: str  # MODULE:FUNCTION in the package ``verbs``; MODULE alone means MODULE:command
+    location: (
+        str  # MODULE:FUNCTION in the package ``subcommands``; MODULE alone means MODULE:command
+    )
     summary: str  # its line in the help
 
 
-VERBS: Final[dict[str, dict[str, Entry]]] = {
+SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
     "Run and watch": {
         "work": Entry("work", "Run jobs, or a command for each task of a queue"),
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
@@ -73,11 +75,11 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
     },
 }
 
-# Names that other programs use for our verbs. They improve the suggestion for an unknown command, because the verb with
+# Names that other programs use for our subcommands. They improve the suggestion for an unknown command, because the subcommand with
 # the most similar spelling would often do something else.
 _SYNONYMS: Final = {
-    name: verb
-    for verb, names in {
+    name: subcommand
+    for subcommand, names in {
         "put": "add create enqueue insert publish push submit",
         "claim": "dequeue fetch pop pull receive reserve",
         "done": "ack complete finish",
@@ -110,7 +112,7 @@ def options_as_typed(ctx: click.Context, *excluded: str) -> list[str]:
     are the names of parameters to leave out. Options with ``multiple=True`` are not supported.
     """
     options: list[str] = []
-    for context in (ctx.find_root(), ctx):  # options before the verb, then after it
+    for context in (ctx.find_root(), ctx):  # options before the subcommand, then after it
         raw_args = ctx.meta[_RAW_ARGS_KEY][context.command]
         parser = context.command.make_parser(context)
         values, _, params = parser.parse_args([*raw_args])  # a copy, because it consumes the list
@@ -128,7 +130,7 @@ def _remember_raw_args(ctx: click.Context, args: list[str]) -> None:
 def load(entry: Entry) -> click.Command:
     """Import a subcommand."""
     module_name, _, function_name = entry.location.partition(":")
-    module = import_module(f"raftq.cli.verbs.{module_name}")
+    module = import_module(f"raftq.cli.subcommands.{module_name}")
     command: click.Command = getattr(module, function_name or "command")
     return command
 
@@ -141,7 +143,7 @@ def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> N
     formatter.write("\n")
 
 
-class Verb(click.Command):
+class Subcommand(click.Command):
     """A subcommand whose help begins with examples."""
 
     def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
@@ -154,13 +156,13 @@ class Verb(click.Command):
         return super().parse_args(ctx, args)
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write examples, then what the verb does, then its options."""
+        """Write examples, then what the subcommand does, then its options."""
         write_examples(formatter, self.examples)
         super().format_help(ctx, formatter)
 
 
-class BranchingVerb(Verb):
-    """A verb that also has subcommands, such as ``import FILE`` and ``import celery``. The first argument says which."""
+class BranchingSubcommand(Subcommand):
+    """A subcommand that also has subcommands, such as ``import FILE`` and ``import celery``. The first argument says which."""
 
     def __init__(
         self,
@@ -181,7 +183,7 @@ class BranchingVerb(Verb):
         parent: click.Context | None = None,
         **extra: Any,
     ) -> click.Context:
-        """Parse the arguments for the subcommand that they name, or for this verb if they name none."""
+        """Parse the arguments for the subcommand that they name, or for this subcommand if they name none."""
         name = args[0] if args else ""
         if name not in self.entries:
             return super().make_context(info_name, args, parent, **extra)
@@ -197,10 +199,10 @@ class BranchingVerb(Verb):
 
 
 def complete_subcommand(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[Any]:
-    """Offer the subcommands of a ``BranchingVerb``. Pass this as ``shell_complete`` of its argument."""
+    """Offer the subcommands of a ``BranchingSubcommand``. Pass this as ``shell_complete`` of its argument."""
     from click.shell_completion import CompletionItem
 
-    assert isinstance(ctx.command, BranchingVerb)
+    assert isinstance(ctx.command, BranchingSubcommand)
     return [
         CompletionItem(name, help=entry.summary)
         for name, entry in ctx.command.entries.items()
@@ -209,7 +211,7 @@ def complete_subcommand(ctx: click.Context, _param: click.Parameter, incomplete:
 
 
 # They need signals, a POSIX terminal, or file modes that keep a secret private.
-_POSIX_VERBS: Final = frozenset({"work", "top", "export", "token", "cert"})
+_POSIX_SUBCOMMANDS: Final = frozenset({"work", "top", "export", "token", "cert"})
 
 
 class LazyGroup(click.Group):
@@ -230,17 +232,17 @@ class LazyGroup(click.Group):
         }
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the options before the verb."""
+        """Parse the options before the subcommand."""
         _remember_raw_args(ctx, args)
         return super().parse_args(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names of the verbs in the order of the table."""
+        """Return the names of the subcommands in the order of the table."""
         del ctx
         return list(self.entries)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import a verb."""
+        """Import a subcommand."""
         del ctx
         entry = self.entries.get(cmd_name)
         return None if entry is None else load(entry)
@@ -248,9 +250,9 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the verb, or suggest the nearest one."""
+        """Find the subcommand, or suggest the nearest one."""
         name = args[0]
-        if name in _POSIX_VERBS and name in self.entries:
+        if name in _POSIX_SUBCOMMANDS and name in self.entries:
             from raftq.platforms import IS_POSIX, NOT_ON_WINDOWS
 
             if not IS_POSIX:
@@ -263,12 +265,12 @@ class LazyGroup(click.Group):
         raise click.UsageError(f"There is no command {name}.{hint}", ctx)
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write examples, then the verbs by section, then the options."""
+        """Write examples, then the subcommands by section, then the options."""
         write_examples(formatter, self.examples)
         super().format_help(ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the verbs by section, without importing them."""
+        """Write the subcommands by section, without importing them."""
         del ctx
         for title, section in self.sections.items():
             with formatter.section(title):

@@ -76,7 +76,7 @@ class Invocation:
         self.output = ""
         self.columns: tuple[str, ...] = ()
         self.quiet = False
-        # Verbs that change something, or run the user's code.
+        # Subcommands that change something, or run the user's code.
         self.claimant = ""
         self.idempotency_key = ""
         self.dry_run = False
@@ -171,8 +171,8 @@ def default_claimant() -> str:
 def _store_in_invocation(ctx: click.Context, param: click.Parameter, value: Any) -> None:
     """Store an option's value, unless it is the default.
 
-    A shared option can come before or after the verb, so click calls this function for both places. An environment
-    variable that click reads for the second place must not override an option that was given before the verb.
+    A shared option can come before or after the subcommand, so click calls this function for both places. An environment
+    variable that click reads for the second place must not override an option that was given before the subcommand.
     """
     invocation = ctx.ensure_object(Invocation)
     name = param.name or ""
@@ -204,7 +204,7 @@ def quiet_option(function: Function) -> Function:
 
 
 def connection_options(function: Function) -> Function:
-    """Add ``--url``, ``--timeout``, ``--quiet`` and the credential options, for verbs that contact a node."""
+    """Add ``--url``, ``--timeout``, ``--quiet`` and the credential options, for subcommands that contact a node."""
     timeout = _shared_option(
         "--timeout",
         type=DURATION,
@@ -239,7 +239,7 @@ def credential_options(function: Function) -> Function:
 def output_option(
     function: Function, outputs: Sequence[str] = ("table", "json", "jsonl")
 ) -> Function:
-    """Add ``-o``, for verbs that print one document or a stream of lines."""
+    """Add ``-o``, for subcommands that print one document or a stream of lines."""
     output = _shared_option(
         "-o",
         "--output",
@@ -251,7 +251,7 @@ def output_option(
 
 
 def table_options(function: Function) -> Function:
-    """Add ``-o`` and ``--columns``, for verbs that print rows."""
+    """Add ``-o`` and ``--columns``, for subcommands that print rows."""
     columns = click.option(
         "--columns",
         metavar="A,B,…",
@@ -279,7 +279,7 @@ def dry_run_option(function: Function) -> Function:
 
 
 def claimant_option(function: Function) -> Function:
-    """Add ``--claimant``, for verbs that act on claimed tasks."""
+    """Add ``--claimant``, for subcommands that act on claimed tasks."""
     return _shared_option(
         "--claimant",
         envvar="RAFTQ_CLAIMANT",
@@ -314,7 +314,7 @@ def error_filter_options(function: Function) -> Function:
 
 
 def release_option(function: Function) -> Function:
-    """Add ``--release``, for verbs that run the user's code."""
+    """Add ``--release``, for subcommands that run the user's code."""
     return _shared_option(
         "--release",
         metavar="NAME",

@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from raftq.cli import error_messages
-from raftq.cli.commands import VERBS, LazyGroup
+from raftq.cli.commands import SUBCOMMANDS, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options
 
 DEBUG_VARIABLE: Final = "RAFTQ_DEBUG"
@@ -39,7 +39,7 @@ class Root(LazyGroup):
         sys.exit(code)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the verb. If the reader of stdout has gone, exit silently with ``BROKEN_PIPE``."""
+        """Run the subcommand. If the reader of stdout has gone, exit silently with ``BROKEN_PIPE``."""
         try:
             result = super().invoke(ctx)
             sys.stdout.flush()
@@ -105,7 +105,7 @@ def _report_failure(error: Exception) -> int:
 
 @click.command(
     cls=Root,
-    sections=VERBS,
+    sections=SUBCOMMANDS,
     examples=_EXAMPLES,
     context_settings={"help_option_names": ["-h", "--help"]},
     no_args_is_help=False,

@@ -24,7 +24,7 @@ from raftq.jobs.incompatible import refuse_workflow
 from raftq.jobs.job_state import DONE_SUFFIX
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX
-from raftq.wire.workflows import Entry
+from raftq.wire.journal.entries import Entry
 from raftq.workflows import CodeChanged, Workflow
 from raftq.workflows.journal import read_journal
 

@@ -31,11 +31,11 @@ def warn_if_unknown_queue(invocation: "Invocation", client: "Client", name: str)
 
 
 def warn_if_unmatched(
-    invocation: "Invocation", client: "Client", pattern: str, verb: str, *, is_stored: bool
+    invocation: "Invocation", client: "Client", pattern: str, subcommand: str, *, is_stored: bool
 ) -> None:
     """Warn if a settings pattern matches no known queue. If the setting was stored, also show how to remove it.
 
-    ``verb`` is the subcommand of ``raftq queues`` that the user ran, such as ``pause``.
+    ``subcommand`` is the subcommand of ``raftq queues`` that the user ran, such as ``pause``.
     """
     prefix = pattern.removesuffix("*")
     names = _known_queues(client, prefix)
@@ -44,9 +44,7 @@ def warn_if_unmatched(
         return
     below = f"{pattern.rstrip('/')}/"
     if any(name.startswith(below) for name in names):
-        message = (
-            f"there is no queue {pattern}; to {verb} those below it: raftq queues {verb} '{below}*'"
-        )
+        message = f"there is no queue {pattern}; to {subcommand} those below it: raftq queues {subcommand} '{below}*'"
     else:
         message = _unknown_queue_message(pattern, names)
     invocation.say(message)

@@ -118,7 +118,7 @@ def _is_url_on_command_line() -> bool:
     ctx = click.get_current_context()
     return any(
         context.get_parameter_source("url") is ParameterSource.COMMANDLINE
-        for context in (ctx, ctx.find_root())  # after the verb, or before it
+        for context in (ctx, ctx.find_root())  # after the subcommand, or before it
     )
 
 

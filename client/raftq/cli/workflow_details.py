@@ -13,9 +13,9 @@ from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq.wire import history
-    from raftq.wire.signals import ReceivedSignal
-    from raftq.wire.workflow_api import WorkflowReport
-    from raftq.wire.workflows import SignalWait, TimelineMap, TimelineStep
+    from raftq.wire.journal.entries import SignalWait, TimelineMap, TimelineStep
+    from raftq.wire.journal.signals import ReceivedSignal
+    from raftq.wire.workflows import WorkflowReport
 
 _VALUE_CHARS: Final = 100  # of a result, an error or a signal's value
 _MAX_NAMED: Final = 10  # steps in one sentence

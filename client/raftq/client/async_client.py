@@ -53,7 +53,7 @@ from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop
 from raftq.transport.factory import open_transport
 from raftq.transport.failover import MAX_BODY_BYTES
-from raftq.wire import documents, membership, verification, workflow_api
+from raftq.wire import documents, membership, verification
 from raftq.wire import history as history_wire
 from raftq.wire import jobs as job_api
 from raftq.wire.command_line import command_line, quoted
@@ -95,6 +95,7 @@ from raftq.wire.events import (
     TaskEventsRequest,
 )
 from raftq.wire.formats import encode
+from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
 from raftq.wire.membership import ClusterReply
 from raftq.wire.queue_settings import (
     Changes,
@@ -108,7 +109,15 @@ from raftq.wire.queue_settings import (
 from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
 from raftq.wire.streams import StreamReply, StreamRequest
 from raftq.wire.task_logs import LogsReply, LogsRequest
-from raftq.wire.workflows import MAX_PAYLOAD_BYTES
+from raftq.wire.workflows import (
+    DeliveryReply,
+    ForkWorkflowReply,
+    ForkWorkflowRequest,
+    SignalWorkflowRequest,
+    WorkflowsReply,
+    WorkflowsRequest,
+    WorkflowState,
+)
 
 R = TypeVar("R")
 
@@ -693,7 +702,7 @@ class AsyncClient:
         *,
         key: str = "",
         id: str = "",  # noqa: A002 - the field's name
-        state: Literal["", workflow_api.WorkflowState] = "",
+        state: Literal["", WorkflowState] = "",
         group: str = "",
         key_prefix: str = "",
         signal: str = "",
@@ -708,7 +717,7 @@ class AsyncClient:
         With ``id``, or ``workflow`` and ``key``, the list has at most one workflow, which includes its steps and signals.
         That does not look in the job history.
         """
-        request = workflow_api.WorkflowsRequest(
+        request = WorkflowsRequest(
             workflow=workflow,
             key=key,
             id=id,
@@ -721,7 +730,7 @@ class AsyncClient:
         found = WorkflowPage()
         while True:
             request.limit = min(limit - len(found), 100)
-            page = await self._calls.reply("workflows", request, workflow_api.WorkflowsReply)
+            page = await self._calls.reply("workflows", request, WorkflowsReply)
             found += page.workflows
             found.gaps += [gap for gap in page.gaps if gap not in found.gaps]
             found.next = request.cursor = page.next or ""
@@ -739,7 +748,7 @@ class AsyncClient:
         signal_id: str = "",
         by: str = "",
         wait: Duration = 0,
-    ) -> workflow_api.DeliveryReply:
+    ) -> DeliveryReply:
         """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
 
         Of signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
@@ -748,7 +757,7 @@ class AsyncClient:
         Raises:
             NotFound: there is no such workflow.
         """
-        request = workflow_api.SignalWorkflowRequest(
+        request = SignalWorkflowRequest(
             workflow=workflow,
             key=key,
             id=id,
@@ -778,12 +787,10 @@ class AsyncClient:
         """
         if step is not None and step < 1:
             raise InvalidRequest("the steps of a workflow are numbered from 1")
-        request = workflow_api.ForkWorkflowRequest(
+        request = ForkWorkflowRequest(
             id=id, step=step or 0, dry_run=dry_run, idempotency_key=self._calls.new_key()
         )
-        return (
-            await self._calls.reply("fork_workflow", request, workflow_api.ForkWorkflowReply)
-        ).id
+        return (await self._calls.reply("fork_workflow", request, ForkWorkflowReply)).id
 
     async def run_again(
         self,

@@ -41,7 +41,7 @@ from raftq.wire.jobs import ActionRequest, RunAgainRequest
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.streams import StreamRequest
 from raftq.wire.task_logs import LogsRequest
-from raftq.wire.workflow_api import DeliveryReply, SignalWorkflowRequest
+from raftq.wire.workflows import DeliveryReply, SignalWorkflowRequest
 
 R = TypeVar("R")
 

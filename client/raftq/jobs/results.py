@@ -10,7 +10,7 @@ from raftq.jobs.job_state import RESULT, RESULT_ZONES
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Task
 from raftq.model.values import encode_json
-from raftq.wire.workflows import MAX_PAYLOAD_BYTES, ChildResult
+from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, ChildResult
 
 
 def of_success(task: Task, fields: Mapping[str, Any], began: int = 0) -> object:

@@ -14,7 +14,7 @@ from raftq.model.streams import StreamEvent
 from raftq.model.values import encode_json
 from raftq.transport.backoff import Backoff
 from raftq.wire.formats import MalformedError, check_nesting
-from raftq.wire.workflows import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
+from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
 RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage

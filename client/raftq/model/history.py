@@ -8,7 +8,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.model.values import decode_json
 from raftq.wire.history import Attempt, Gap, RecordFields, Signal, Step
-from raftq.wire.workflow_api import WorkflowReport
+from raftq.wire.workflows import WorkflowReport
 
 
 class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[misc] # msgspec can freeze a subclass

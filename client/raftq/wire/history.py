@@ -8,8 +8,8 @@ from typing import Annotated, Final, Literal, TypeAlias
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
-from raftq.wire.signals import SignalState
-from raftq.wire.workflows import SignalWait, TimelineMap
+from raftq.wire.journal.entries import SignalWait, TimelineMap
+from raftq.wire.journal.signals import SignalState
 
 DEFAULT_HISTORY_MS: Final = 7 * 86_400_000
 """The retention for a function's queue without the setting ``history_ms``."""

@@ -1,658 +1,199 @@
-"""The stored form of workflows. Pure, and independent of a workflow's code, so a node can use it too.
+"""Documents to start, signal, fork and read workflows. They need neither a workflow's code nor its stored form.
 
-A workflow is one task, which owns two logs:
-
-    the task        who may write (its lease), when to wake (its time), and the state (its queue)
-    its journal     one :class:`Entry` in each record; only the task's holder appends
-    its inbox       signals, a cancellation, and the outcomes of children, until an entry takes them
-    its status      :class:`Waits`
-
-An entry has *events*, which the body is given, and the *commands* that it asked for in response. Commands are numbered
-from 1 in the order of the journal, and events refer to them by that number. All times are the cluster's, in ms since
-the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
+``workflow`` names a workflow function as ``/APP/NAME``. Times are log times, in milliseconds since the epoch.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from hashlib import blake2b
-from typing import Any, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
-import msgspec
-from msgspec import Raw, Struct, field
+from msgspec import UNSET, Meta, UnsetType, field
 
-from raftq.wire.command_line import command_line
+from raftq.wire.documents import (
+    ANONYMOUS,
+    Claimant,
+    Document,
+    DurationMs,
+    IdempotencyKey,
+    JobState,
+    Priority,
+    Reply,
+    TaskKey,
+    TopLevelReply,
+    WaitMs,
+)
+from raftq.wire.history import WITHOUT_NUL, Gap
+from raftq.wire.journal.entries import SignalWait, TimelineMap, TimelineStep, Waits
+from raftq.wire.journal.signals import ReceivedSignal, SignalState
 
-MAX_PAYLOAD_BYTES: Final = 256 * 1024  # as JSON: the arguments, one result, or one signal
-MAX_PAYLOAD_NESTING: Final = 100  # leaves room for the levels that a journal's entry adds
-MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, and of each field
-MAX_ENTRIES: Final = 50_000  # of a journal
-MAX_JOURNAL_BYTES: Final = 16 * 2**20
-MAX_UNREAD_BYTES: Final = 2**20  # of the signals in a journal, and again of those in an inbox
-SIGNAL_BYTES: Final = 400  # counted for each of them, because it may take an entry of its own
-MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
-MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
-MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
-MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
-MAX_NOTED_NAMES: Final = 10  # of each
-SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
-# The header field of a fork whose journal is not complete yet: the id of its original, and its step.
-FORK_OF: Final = "fork_of"
-UNREADABLE: Final = "<unreadable>"  # stands for a value that cannot be decoded, such as 1e999
-_UID_BYTES: Final = 10
-_MAX_NUMBER: Final = 2**53
-_MAX_NAME_CHARS: Final = 200  # of a worker or a signal, which many rows of a timeline can repeat
-# An entry can begin waits again without naming them. So their output has a budget, to which each entry adds.
-_WAIT_BYTES: Final = 100  # without its names
-_WAIT_BYTES_PER_ENTRY: Final = 500
+MAX_NAME_CHARS: Final = 200  # of a signal's name, its id and its ``by``
+MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's other queues
+ANY_SIGNAL: Final = "*"
 
-Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue"]
+WorkflowState: TypeAlias = JobState
+DeliveryState: TypeAlias = Literal[SignalState, "unknown"]
 
 
-class StoredError(Struct, omit_defaults=True):
-    """An exception. ``classes`` has its class and the base classes as ``module.name``, the most specific first."""
+class StartWorkflowRequest(Document):
+    """Start a workflow with its ``arguments`` by name, at most 256 KiB as JSON.
 
-    classes: list[str]
-    text: str
-    """The message, followed by the traceback."""
-    args: list[Any] = field(default_factory=list)
-    fields: dict[str, Any] = field(default_factory=dict)
-    response: tuple[int, str] | None = None
-    """The status code and the beginning of the body, if its field ``response`` is an HTTP response."""
+    While a workflow with ``key`` runs or is kept, nothing starts, and the response has that workflow's id.
+    """
 
-
-class ChildResult(Struct, omit_defaults=True):
-    """The ``result`` of the commit that ends a child. ``omitted`` says why a request could not carry its value."""
-
-    value: Raw = field(default_factory=lambda: Raw(b"null"))
-    zones: Any = None
-    error: StoredError | None = None
-    omitted: str = ""
-    can_resume: bool = False
-    """Whether the child is a workflow that a requeue of its parent can continue."""
-    began: int = 0
-    """When a worker began the job's last attempt, or the workflow's body; 0 if no Python worker has run it."""
+    workflow: Annotated[str, Meta(min_length=1, max_length=MAX_WORKFLOW_BYTES)]
+    key: TaskKey = ""
+    arguments: dict[str, Any] = field(default_factory=dict)
+    delay_ms: DurationMs = 0
+    priority: Priority = 0
+    group: Annotated[str, Meta(max_length=64)] = ""
+    idempotency_key: IdempotencyKey = ""
 
 
-def failed_child_refusal(id_: str, parent: str) -> str:
-    """Return why a failed child cannot be requeued: its workflow may already have compensated for it."""
-    requeue = command_line("raftq requeue", parent or "PARENT")
-    return f"{id_} is a child that has failed: requeue its workflow with {requeue}"
+class StartWorkflowReply(TopLevelReply, kw_only=True):
+    """The id of the workflow. ``duplicate`` is true if the key was in use, so that nothing was started."""
+
+    id: str
+    duplicate: bool
 
 
-# --- events -------------------------------------------------------------------------------------
+class WorkflowSelection(Document):
+    """One workflow: by ``id``, or by ``workflow`` and ``key``."""
+
+    workflow: Annotated[str, Meta(max_length=MAX_WORKFLOW_BYTES)] = ""
+    key: TaskKey = ""
+    id: Annotated[str, Meta(max_length=64)] = ""
 
 
-class _Event(Struct, array_like=True, omit_defaults=True, tag=str.lower):
-    """Stored as an array that begins with the name of the class, such as ``["done", 3, "receipt"]``."""
+class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
+    """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. It is buffered until received.
+
+    ``value`` has at most 256 KiB as JSON. Of signals with the same ``name`` and ``signal_id``, only the first counts. The
+    default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
+    For five minutes, a retry by ``key`` gets the first response, even if another workflow has the key by then.
+
+    ``by`` records the person for whom you act, beside the sender. With ``wait_ms``, the node responds when the workflow
+    has consumed or dropped the signal, or after that time. To wait longer, repeat the request with the same ``signal_id``.
+    """
+
+    name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]
+    value: Any = None
+    signal_id: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    by: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    wait_ms: WaitMs = 0
+    claimant: Claimant = ANONYMOUS
+    idempotency_key: IdempotencyKey = ""
 
 
-class Start(_Event):
-    """The body begins. ``parents`` has the outcomes of the jobs among its arguments, by id."""
+class DeliveryReply(TopLevelReply, kw_only=True):
+    """The id of the workflow. ``accepted`` is false if it will never receive the signal, and ``reason`` says why.
 
-    arguments: Raw
-    seed: str
-    timeout_ms: int = 0
-    parents: dict[str, Any] = field(default_factory=dict)
-    id: str = ""
-    """In a copy of a journal, the id of the workflow that has begun it, which the body may have passed to a step."""
+    A workflow that has ended or failed accepts none. Otherwise ``accepted`` says only that the signal is stored. With
+    ``wait_ms``, the response has the ``signal_id`` and a ``state``:
 
+    - ``consumed``: the workflow has received the value. Only this is a success.
+    - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
+    - ``unread``: the time has passed. The signal is still buffered, and can be consumed or dropped later.
+    - ``unknown``: the signal was stored, but the node cannot find out what became of it.
+    """
 
-class Signal(_Event):
-    """A message for the body. Of several with the same ``name`` and ``id``, a journal has only the first."""
-
-    name: str
-    value: Raw
-    id: str = ""
-    sender: str = ""
-    by: str = ""
-
-    def identity(self) -> str:
-        """Return what its duplicates share, or "". It has the name, so that no sender can suppress other signals."""
-        return self.id and f"{len(self.name)}:{self.name}{self.id}"
-
-    def digest(self) -> str:
-        """Return a hash of the value, whatever its formatting."""
-        text = bytes(self.value)
-        with suppress(msgspec.MsgspecError, RecursionError):  # the receive drops such a value
-            text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
-        return blake2b(text, digest_size=6).hexdigest()
+    id: str
+    accepted: bool
+    reason: str | UnsetType = UNSET
+    state: DeliveryState | UnsetType = UNSET
+    signal_id: str | UnsetType = UNSET
 
 
-class Duplicate(_Event):
-    """Stands for a signal whose identity the workflow has seen before."""
+class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
+    """Run a workflow that has ended or failed again: the one with ``id``, or with ``workflow`` and ``key``.
+
+    The new workflow takes over the key and the pending compensations. It reuses the steps before ``step``, and runs the
+    others with new idempotency keys. The default is the workflow's ``fork_step``, unless it has ``fork_needs_step``.
+    A workflow can be forked only once, and
+    not while a newer one has its key. A child cannot be forked. A retry with the same idempotency key starts no second one.
+    """
+
+    step: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
+    dry_run: bool = False
+    idempotency_key: IdempotencyKey = ""
 
 
-class Cancel(_Event):
-    """A request to cancel the workflow."""
-
-    sender: str = ""
-    reason: str = ""
-    at: int = 0
-    """When it was sent, if no step has begun since. It does not wait for retries that were due later."""
-
-
-class Seen(_Event):
-    """Identities of signals that an earlier journal has received, and of those among them that it has ``dropped``."""
-
-    ids: list[str]
-    dropped: list[str] = field(default_factory=list)
-    digests: list[str] = field(default_factory=list)
-    """For each of ``ids``, its ``Signal.digest``."""
-
-
-class Redo(_Event):
-    """Unfinished commands begin again, and so do the failed ones in ``numbers``: after a requeue or a fork."""
-
-    numbers: list[int]
-    reason: str
-    predecessors: list[str] = field(default_factory=list)
-    """In a fork, the ids of the workflows from which it descends, newest first."""
-    failed: int = 0
-    """The number of the command that has made the workflow fail, if one has."""
-
-
-class Full(_Event):
-    """The journal has reached its limit. The body is cancelled, and the workflow fails with this error."""
-
-    error: str
-
-
-class Forked(_Event):
-    """A fork has its first worker. Its timers continue."""
-
-    timeout_ms: int = 0
-    """The timeout in that worker's code, or 0 for none. It replaces the original's."""
-
-
-class Resumed(_Event):
-    """The task ``id`` continues a failed child workflow, with a copy of its journal."""
+class ForkWorkflowReply(TopLevelReply, kw_only=True):
+    """The id of the new workflow; empty after a dry run."""
 
     id: str
 
 
-class CommandEvent(_Event):
-    """The base class of events about the command ``number``."""
+class WorkflowsRequest(WorkflowSelection):
+    """Read one workflow with its timeline: by ``id``, or by ``workflow`` and ``key``. Otherwise, list workflows.
 
-    number: int
+    The list has each live and each ended workflow once, the newest first, also those that only the job history still
+    has. They must match all filters that you give: the function ``workflow`` (default: all that you may read), ``state``,
+    ``group``, ``key_prefix``, and the ``signal`` that they wait for (``*`` for any).
 
-
-class Done(CommandEvent):
-    """The command has succeeded. ``zones`` has the time zones in its result."""
-
-    result: Raw = field(default_factory=lambda: Raw(b"null"))
-    zones: Any = None
-    ran: tuple[int, int] | None = None
-    """For a child, the ``began`` of its :class:`ChildResult`, and the ms from then to its end."""
-
-
-class Failed(CommandEvent):
-    """The command has failed permanently. ``can_resume`` is that of a :class:`ChildResult`."""
-
-    error: StoredError
-    can_resume: bool = False
-    ran: tuple[int, int] | None = None
-    """As in :class:`Done`."""
-
-
-class Stopped(CommandEvent):
-    """The command was cancelled, and its work has ended."""
-
-
-class Retry(CommandEvent):
-    """The step runs again after a pause. ``error`` is empty if it has asked for that, and has not failed."""
-
-    pause_ms: int
-    error: str = ""
-
-
-class Requeued(CommandEvent):
-    """The step has waited for a retry. It runs at once, with its failure count reset to 0."""
-
-
-class Crashed(CommandEvent):
-    """A worker's lease expired during an attempt of the step."""
-
-
-Event: TypeAlias = (
-    Start
-    | Signal
-    | Duplicate
-    | Cancel
-    | Seen
-    | Redo
-    | Full
-    | Forked
-    | Resumed
-    | Done
-    | Failed
-    | Stopped
-    | Retry
-    | Requeued
-    | Crashed
-)
-
-
-# --- entries ------------------------------------------------------------------------------------
-
-
-class Row(Struct, array_like=True, omit_defaults=True):
-    """A command. ``name`` is a step's function, or a child's queue."""
-
-    kind: Kind
-    name: str
-    arguments: Any
-    """A shortened form of the arguments; for a timer, when it fires."""
-    digest: str = ""
-    """Of the whole call. It tells apart commands of one entry whose other fields are equal.
-
-    For a timer, it is empty unless the timer is the timeout of a wait, and then says of which kind of wait.
+    Send ``next`` of a response as ``cursor``, with the same filters. A workflow keeps its position when its state changes,
+    so none is skipped or repeated. A page can be short or empty without being the last one.
     """
-    child: str = ""
-    """The id of the task that the command has inserted; empty if it has none, or if its key was in use."""
-    undoes: int = 0
-    """For a compensation, the number with which the command that it undoes was first recorded."""
-    map: int = 0
-    """For a child of a map, which of the journal's maps that is, from 1."""
-    items: int = 0
-    """For the first child of a map, the number of the map's items."""
+
+    state: Literal["", WorkflowState] = ""
+    group: Annotated[str, Meta(max_length=64, pattern=WITHOUT_NUL)] = ""
+    key_prefix: TaskKey = ""
+    signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    limit: Annotated[int, Meta(ge=1, le=100)] = 50
+    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[^\x00-\x20]{0,64})?\Z")] = ""
 
 
-# The ``digest`` of the timers of ``asyncio.timeout`` and ``wait_for``.
-ASYNCIO_TIMEOUT: Final = "timeout"
-SIGNAL_TIMEOUT: Final = "signal "  # the same for a ``receive``, followed by its first name
+class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
+    """A workflow. Its state is ``suspended`` while it waits for a timer, a signal or a child; ``waits`` says for which.
 
+    ``status`` says what it is doing, such as "waiting for signal approval". ``progress`` is its ``flow.progress``.
+    ``maps`` and ``signal_waits`` are part of the timeline. Each is one row, which stands for the ``steps`` that refer to it.
 
-def is_timeout(row: Row) -> bool:
-    """Return whether a command is the timer of the whole workflow. Other timers have no name."""
-    return row.kind == "timer" and row.name != ""
+    ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
+    for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
+    numbers of the steps that a requeue runs again. ``fork_step`` is the default step of a fork, if there is one, and
+    ``successor`` the id of its fork. If it has ended or failed and cannot be requeued, ``requeue_refusal`` says why, and
+    what to run instead. ``fork_needs_step`` says that a fork must name its step, because it may repeat one that has
+    succeeded and was not compensated.
 
+    ``truncated`` says that the timeline is incomplete. It has at most 20,000 rows of each kind and 4 MiB of values;
+    further values are ``"<omitted>"``. A value that cannot be decoded is ``"<unreadable>"``.
 
-class Entry(Struct, omit_defaults=True):
-    """One record of the journal. ``patches`` has the names for which ``flow.patched`` first returned True here."""
-
-    time: int = field(name="t")
-    events: list[Event] = field(name="in", default_factory=list)
-    commands: list[Row] = field(name="out", default_factory=list)
-    patches: list[str] = field(default_factory=list)
-    worker: str = ""
-    """The claimant that has written this entry and the following ones; only in the first entry of a claim."""
-    cancelled: list[int] = field(default_factory=list)
-    """The numbers of the timers that the body has cancelled."""
-    read: dict[str, bool] = field(default_factory=dict)
-    """Whether each signal that the body has read had the type it asked for. "2 paid" is the second with that name."""
-    dropped: dict[str, str] = field(default_factory=dict)
-    """For the first few signals in ``read`` that had another type, the error."""
-    held: dict[str, bool] = field(default_factory=dict)
-    """True if a signal in ``read`` went to a receive that the body has not waited for; False once it has."""
-    is_partial: bool = False
-    """Whether the body has asked for further commands, which a later entry records."""
-    is_deadlocked: bool = False
-    """Whether no event could wake the body. Other code may then continue here in any way."""
-    retired: list[str] = field(default_factory=list)
-    """Those of ``patches`` that come from ``flow.retire_patch``. Code need not know them."""
-    awaited: list[str] = field(default_factory=list)
-    """The signals for which the body has begun to wait."""
-    outcome: Literal["", "finished", "failed", "cancelled", "restarted"] = ""
-    """How the body has ended, here or earlier."""
-    maps: dict[str, int] = field(default_factory=dict)
-    """The concurrency of each map that has begun. "2 /shop/pack 50" is the second of that function over 50 items."""
-    python: str = ""
-    """The worker's version of Python, such as "3.13", if the entry has several timers. Their order depends on it."""
-    fork: str = ""
-    """If a fork reuses the commands up to this entry's, the seed of what follows (:mod:`raftq.wire.forks`)."""
-    fork_id: str = ""
-    """The id of that fork."""
-    waiting: list[list[str]] | None = None
-    """The names of each ``receive`` that waits after this entry, if that has changed. Only the timeline reads it."""
-
-
-class StuckReason(Struct):
-    """Why a workflow cannot continue: no worker's code matches its journal, its children are refused, or a deadlock."""
-
-    code: Literal["code_changed", "children_refused", "deadlocked"]
-    text: str
-    since: int
-
-
-class FailingStep(Struct):
-    """A step that is retried. ``error`` is the headline of its last failure, and ``at`` the time of its next attempt."""
-
-    name: str
-    failures: int
-    error: str
-    at: int
-
-
-class SignalType(Struct, omit_defaults=True):
-    """The type that a signal's value must have: its name in Python, and its JSON Schema (2020-12) if that is short."""
-
-    name: str
-    schema: dict[str, Any] | None = None
-
-
-class Waits(Struct, omit_defaults=True):
-    """What a workflow waited for when its worker last reported. It is stored as the task's status."""
-
-    signals: list[str] = field(default_factory=list)
-    types: dict[str, SignalType] = field(default_factory=dict)
-    """By name, for those of ``signals`` that do not accept every value."""
-    children: list[str] = field(default_factory=list)
-    until: int = 0
-    """The time of the next timer or retry, or 0."""
-    problem: StuckReason | None = None
-    steps: list[str] = field(default_factory=list)
-    """The names of the steps that run, or have snoozed."""
-    failing: FailingStep | None = None
-    """Of the steps that are retried, the one with the most failures."""
-    children_total: int = 0
-    """The children since the workflow last had none, with those that a map has yet to begin."""
-    children_done: int = 0
-    children_failed: int = 0
-    phase: Literal["", "cancelling", "compensating"] = ""
-
-
-decode_entry: Final = msgspec.json.Decoder(Entry).decode
-decode_waits: Final = msgspec.json.Decoder(Waits).decode
-
-
-def short_name(name: str) -> str:
-    """Return the name of a step or a child without its module or app."""
-    return name.replace("/", ".").rpartition(".")[2]
-
-
-def run_of(task_id: str, created: int, journal_start: int) -> str:
-    """Return the name of a workflow's journal, which seeds its random values and idempotency keys.
-
-    Each restart begins a new one. No client can choose ``created``, so none can insert a task with the keys of another.
+    ``ended`` is when it last changed, if it has finished, failed or was cancelled. ``archived`` says that only the job
+    history has it: it can no longer be requeued or forked, and large arguments and results are omitted.
     """
-    digest = blake2b(f"{task_id}\n{created}".encode(), digest_size=_UID_BYTES).hexdigest()
-    return f"{digest}.{journal_start}"
 
-
-# --- reading a journal --------------------------------------------------------------------------
-
-
-def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
-    """Decode a journal that any client may have written. No function that reads the result raises for its content.
-
-    The result ends before an entry that no worker could have written, because the later ones may refer to its commands.
-    It has at most ``max_items`` entries, events and commands together. Its values are ``Raw``, except for numbers.
-    """
-    entries, count = list[Entry](), 0
-    with suppress(msgspec.MsgspecError, RecursionError):
-        for entry in map(decode_entry, texts):
-            max_items -= 1 + len(entry.events) + len(entry.commands) + len(entry.cancelled)
-            if max_items < 0 or not _is_valid(entry, count):
-                break
-            _encode_values(entry)
-            entries.append(entry)
-            count += len(entry.commands)
-    return entries
-
-
-def _is_valid(entry: Entry, count: int) -> bool:
-    """Return whether an entry has real times, and refers only to the ``count`` commands before it."""
-    numbers = [*entry.cancelled]
-    for event in entry.events:
-        if isinstance(event, CommandEvent):
-            numbers.append(event.number)
-        elif isinstance(event, Redo):
-            numbers += [*event.numbers, event.failed] if event.failed else event.numbers
-    return (
-        0 <= entry.time <= _MAX_NUMBER
-        and all(0 < number <= count for number in numbers)
-        and all(0 <= it <= _MAX_NUMBER for row in entry.commands for it in (row.undoes, row.map))
-        and all(type(row.arguments) is int for row in entry.commands if row.kind == "timer")
-    )
-
-
-def _encode_values(entry: Entry) -> None:
-    """A decoded value can take fifty times the memory of its text."""
-
-    def encode(owner: Struct, *names: str) -> None:
-        for name in names:
-            if isinstance(value := getattr(owner, name), list | dict) and value:
-                setattr(owner, name, Raw(msgspec.json.encode(value)))
-
-    entry.waiting = entry.waiting and entry.waiting[:MAX_NOTED_RECEIVES]
-    for row in entry.commands:
-        encode(row, "arguments")
-    for event in entry.events:
-        if isinstance(event, Done):
-            encode(event, "zones")
-        elif isinstance(event, Failed):
-            encode(event.error, "args", "fields")
-        elif isinstance(event, Start):
-            encode(event, "parents")
-
-
-def readable(value: bytes | Raw) -> Raw:
-    """Return a JSON value if clients can decode it, and otherwise ``UNREADABLE`` as JSON."""
-    try:
-        msgspec.json.decode(value)
-    except (msgspec.MsgspecError, RecursionError):
-        return Raw(msgspec.json.encode(UNREADABLE))
-    return Raw(bytes(value))
-
-
-class FailedAttempt(Struct):
-    """An attempt of a step that was retried: when it ended, the headline of its error, and when the next was due."""
-
-    at: int
-    error: str
-    retry_at: int = 0
-
-
-class TimelineStep(Struct, kw_only=True):
-    """A command and what became of it. ``child`` is the id of its task, if it is a job or a workflow."""
-
-    number: int
-    kind: Kind
-    name: str
-    arguments: Any
-    started: int
-    child: str = ""
-    undoes: int = 0
-    """For a compensation, the number of the step that it undoes."""
-    worker: str = ""
-    """The claimant that has recorded the step's latest event, and so has run its last attempt."""
-    state: Literal["open", "done", "failed", "cancelled"] = "open"
+    id: str
+    workflow: str
+    state: WorkflowState
+    created: int
+    modified: int
+    arguments: dict[str, Any]
+    status: str = ""
+    progress: Any = None
+    key: str = ""
+    group: str = ""
     ended: int = 0
-    retries: list[FailedAttempt] = field(default_factory=list)
+    archived: bool = False
+    parent: str = ""
     result: Any = None
     error: str = ""
-    purpose: Literal["", "sleep", "timeout", "signal"] = ""
-    """For a timer, what it is for. One for a "signal" is the timeout of a :class:`SignalWait`."""
-    map: int = 0
-    """For a child of a map, the ``number`` of that :class:`TimelineMap`."""
-    began: int = 0
-    """When a child's last attempt began, if that is known. From ``started`` until then, it has waited in its queue."""
-    retry_at: int = 0
-    """For an open step that has failed or snoozed, when its latest or next attempt is due."""
-    child_state: str = ""
-    """For an open child, the state of its task."""
-
-
-class TimelineMap(Struct, kw_only=True):
-    """A ``flow.map`` of the function ``name`` over ``items`` items. The four counts are those of the children begun so far.
-
-    ``ended`` is 0 while one is open. ``slowest`` is the number of the step that has run longest of those that have ended.
-    """
-
-    number: int
-    name: str
-    items: int = 0
-    started: int
-    ended: int = 0
-    open: int = 0
-    done: int = 0
-    failed: int = 0
-    cancelled: int = 0
-    slowest: int = 0
-
-
-class SignalWait(Struct, kw_only=True):
-    """A wait for one of the signals ``names``. ``timer`` is the number of the step that is its timeout, if it has one."""
-
-    names: list[str]
-    started: int
-    ended: int = 0
-    state: Literal["open", "received", "timed_out", "cancelled"] = "open"
-    timer: int = 0
-
-
-class Timeline(Struct):
-    """The steps of a journal, oldest first. :mod:`raftq.wire.signals` has its signals."""
-
+    waits: Waits | None = None
     steps: list[TimelineStep] = field(default_factory=list)
+    signals: list[ReceivedSignal] = field(default_factory=list)
     maps: list[TimelineMap] = field(default_factory=list)
     signal_waits: list[SignalWait] = field(default_factory=list)
-    has_all_waits: bool = True
+    repeats: list[int] = field(default_factory=list)
+    fork_step: int = 0
+    fork_needs_step: bool = False
+    successor: str = ""
+    requeue_refusal: str = ""
+    truncated: bool = False
 
 
-def timeline(entries: Iterable[Entry]) -> Timeline:
-    """Return what a journal says about its workflow, in linear time. The results of steps stay ``Raw``."""
-    result, worker = Timeline(), ""
-    waits, maps = _SignalWaits(result), _Maps(result.steps)
-    for entry in entries:
-        worker = entry.worker[:_MAX_NAME_CHARS] or worker
-        for event in (*entry.events, *map(Stopped, entry.cancelled)):
-            if isinstance(event, CommandEvent):
-                _apply(result.steps[event.number - 1], event, entry.time)
-                result.steps[event.number - 1].worker = worker
-        result.steps += [
-            TimelineStep(
-                number=number,
-                kind=row.kind,
-                name=row.name,
-                arguments=row.arguments,
-                started=entry.time,
-                child=row.child,
-                undoes=row.undoes,
-                purpose=_purpose_of(row),
-                map=row.map,
-            )
-            for number, row in enumerate(entry.commands, len(result.steps) + 1)
-        ]
-        waits.add(entry)
-        maps.add(entry)
-    result.maps = maps.summaries()
-    return result
+class WorkflowsReply(TopLevelReply, kw_only=True):
+    """The workflows that match. If there is another page, ``next`` is its cursor.
 
+    ``gaps`` has the periods from which the job history may lack ended workflows.
+    """
 
-def _purpose_of(row: Row) -> Literal["", "sleep", "timeout", "signal"]:
-    if row.kind != "timer":
-        return ""
-    if row.digest.startswith(SIGNAL_TIMEOUT):
-        return "signal"
-    return "timeout" if row.digest or row.name else "sleep"
-
-
-class _SignalWaits:
-    """Adds the waits for signals to a timeline that already has the steps of each entry."""
-
-    def __init__(self, result: Timeline) -> None:
-        self._result, self._steps, self._waits = result, result.steps, result.signal_waits
-        self._open: dict[tuple[str, ...], SignalWait] = {}
-        self._budget_bytes = 0
-
-    def add(self, entry: Entry) -> None:
-        self._budget_bytes += _WAIT_BYTES_PER_ENTRY
-        may_change = entry.read or entry.waiting is not None or (self._open and entry.commands)
-        if may_change and self._result.has_all_waits:
-            self._update(entry)
-            self._result.has_all_waits = self._budget_bytes >= 0 and len(self._waits) < MAX_ENTRIES
-
-    def _update(self, entry: Entry) -> None:
-        waiting = dict.fromkeys(self._open)
-        if entry.waiting is not None:
-            noted = (
-                names[:MAX_NOTED_NAMES] for names in entry.waiting[:MAX_NOTED_RECEIVES] if names
-            )
-            waiting = dict.fromkeys(tuple(it[:_MAX_NAME_CHARS] for it in names) for names in noted)
-            self._budget_bytes += sum(map(_wait_bytes, waiting))
-        read = {which.partition(" ")[2] for which, is_valid in entry.read.items() if is_valid}
-        for names, wait in list(self._open.items()):
-            if not read.isdisjoint(names):
-                wait.state = "received"
-            elif wait.timer and self._steps[wait.timer - 1].state == "done":
-                wait.state = "timed_out"
-            elif names in waiting:
-                continue
-            else:
-                wait.state = "cancelled"
-            self._open.pop(names).ended = entry.time
-        first = len(self._steps) - len(entry.commands) + 1
-        timers = {row.digest: number for number, row in enumerate(entry.commands, first)}
-        for names in waiting:
-            if names not in self._open:
-                self._waits.append(SignalWait(names=list(names), started=entry.time))
-                self._open[names] = self._waits[-1]
-                self._budget_bytes -= _wait_bytes(names)
-            wait = self._open[names]
-            wait.timer = timers.get(SIGNAL_TIMEOUT + names[0], wait.timer)
-
-
-def _wait_bytes(names: Sequence[str]) -> int:
-    return _WAIT_BYTES + sum(map(len, names))
-
-
-class _Maps:
-    """Sums up the children of each map. A child that a requeue has replaced does not count."""
-
-    def __init__(self, steps: list[TimelineStep]) -> None:
-        self._steps = steps
-        self._items: dict[int, int] = {}
-        self._replaced: set[int] = set()
-        # By the last entry. They still count, because a dead letter ends with those of a future requeue.
-        self._redone: list[int] = []
-
-    def add(self, entry: Entry) -> None:
-        self._replaced.update(self._redone)
-        self._redone = [n for it in entry.events if isinstance(it, Redo) for n in it.numbers]
-        self._items.update((row.map, row.items) for row in entry.commands if row.items)
-
-    def summaries(self) -> list[TimelineMap]:
-        children: dict[int, list[TimelineStep]] = {}
-        for step in self._steps:
-            if step.map and step.number not in self._replaced:
-                children.setdefault(step.map, []).append(step)
-        return [self._summary(number, steps) for number, steps in children.items()]
-
-    def _summary(self, number: int, steps: list[TimelineStep]) -> TimelineMap:
-        counts = Counter[str](step.state for step in steps)
-        # Without ``began``, the time in the queue cannot be told from the run.
-        durations = {it.number: it.ended - (it.began or it.started) for it in steps if it.ended}
-        return TimelineMap(
-            number=number,
-            name=steps[0].name,
-            items=max(self._items.get(number, 0), len(steps)),
-            started=steps[0].started,
-            ended=0 if counts["open"] else max(step.ended for step in steps),
-            slowest=max(durations, key=durations.__getitem__, default=0),
-            **counts,
-        )
-
-
-def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
-    step.retry_at = _as_time(time + event.pause_ms) if isinstance(event, Retry) else 0
-    if isinstance(event, Done | Failed) and event.ran is not None:
-        # The workflow may have woken up much later.
-        step.began, time = _as_time(event.ran[0]), _as_time(sum(event.ran))
-    if isinstance(event, Done):
-        step.state, step.ended, step.result = "done", time, event.result
-    elif isinstance(event, Failed):
-        step.state, step.ended, step.error = "failed", time, event.error.text
-    elif isinstance(event, Stopped):
-        step.state, step.ended = "cancelled", time
-    elif isinstance(event, Crashed):
-        step.retries.append(FailedAttempt(time, "the worker's lease expired"))
-    elif isinstance(event, Retry) and event.error:
-        step.retries.append(FailedAttempt(time, event.error, step.retry_at))
-    elif isinstance(event, Requeued) and step.retries:
-        step.retries[-1].retry_at = time
-
-
-def _as_time(ms: int) -> int:
-    return max(0, min(ms, _MAX_NUMBER))
+    workflows: list[WorkflowReport]
+    next: str | UnsetType = UNSET
+    gaps: list[Gap] = field(default_factory=list)

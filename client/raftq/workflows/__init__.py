@@ -3,7 +3,7 @@
 See ``docs/workflows.md``.
 """
 
-from raftq.wire.workflow_api import WorkflowReport
+from raftq.wire.workflows import WorkflowReport
 from raftq.workflows.attempts import CurrentStep, current_step
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.definition import Workflow

@@ -20,7 +20,7 @@ from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.jobs.streams import encode_chunk
 from raftq.transport.backoff import Backoff
-from raftq.wire import workflows as wire
+from raftq.wire.journal import entries as wire
 from raftq.worker.contexts import running_task
 from raftq.worker.deadlines import Limit
 from raftq.worker.error_text import headline

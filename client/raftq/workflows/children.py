@@ -16,7 +16,7 @@ from raftq.jobs import job_state
 from raftq.jobs.enqueue import never_duplicate
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
-from raftq.wire import workflows as wire
+from raftq.wire.journal import entries as wire
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.outages import through_outages
 from raftq.workflows.flow import ChildCall

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Task
-from raftq.wire import workflows as wire
-from raftq.wire.forks import has_failed
-from raftq.wire.workflows import Entry
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.entries import Entry
+from raftq.wire.journal.forks import has_failed
 
 _FAILURES: Final = (wire.Failed, wire.Stopped)
 _STATES: Final = {  # by ``Entry.outcome``

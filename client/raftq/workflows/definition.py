@@ -23,8 +23,8 @@ from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.model.history import WorkflowPage
 from raftq.model.tasks import Insert, Task
-from raftq.wire import workflows as wire
-from raftq.wire.workflow_api import WorkflowState
+from raftq.wire.journal import entries as wire
+from raftq.wire.workflows import WorkflowState
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context, is_async_function
 from raftq.worker.signatures import annotations_of, signature_of

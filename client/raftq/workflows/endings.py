@@ -11,12 +11,12 @@ from raftq.jobs.definition import JobDefinition
 from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
 from raftq.jobs.serialization.header import ZONES
 from raftq.model.tasks import MAX_ATTEMPT, Change, Modification, Task, next_attempt
-from raftq.wire import workflows as wire
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import DAY_MS
-from raftq.wire.forks import default_step, fork_advice, repeated_success
 from raftq.wire.jobs import ON_REQUEST
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.forks import default_step, fork_advice, repeated_success
 from raftq.worker.completions import Completion, Kind
 from raftq.worker.error_text import format_error, truncate
 from raftq.workflows import status

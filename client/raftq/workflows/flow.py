@@ -33,7 +33,7 @@ from raftq.jobs.serialization.arguments import check_hint, encode
 from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.workflows import SIGNAL_TIMEOUT, Kind, Row
+from raftq.wire.journal.entries import SIGNAL_TIMEOUT, Kind, Row
 from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall

@@ -1,14 +1,14 @@
 """The part of a fork's replay in which the body stops repeating the original's decisions. Pure.
 
 It begins when the body has asked for the last command that the fork reuses, which may be in the middle of an entry. It
-ends with the event ``Forked``, whose entry records the patches of this part. :mod:`raftq.wire.forks` has the journal.
+ends with the event ``Forked``, whose entry records the patches of this part. :mod:`raftq.wire.journal.forks` has the journal.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic
 
-from raftq.wire.workflows import Entry, Forked, Row
+from raftq.wire.journal.entries import Entry, Forked, Row
 from raftq.workflows.matching import C, is_optional
 
 

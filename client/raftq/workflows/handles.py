@@ -11,9 +11,9 @@ from raftq.jobs.definition import active_run
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Task
-from raftq.wire import workflows as wire
 from raftq.wire.durations import Duration, duration_s
-from raftq.wire.workflow_api import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
+from raftq.wire.journal import entries as wire
+from raftq.wire.workflows import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
 from raftq.worker.exceptions import Reject
 from raftq.workflows.journal import read_journal
 

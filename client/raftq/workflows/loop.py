@@ -19,7 +19,7 @@ from itertools import count
 from typing import Any, Final, NoReturn, cast
 
 from raftq.errors import MisuseError
-from raftq.wire.workflows import ASYNCIO_TIMEOUT
+from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 
 MAX_CALLBACKS: Final = 1_000_000  # after one event; more means that the body never waits
 MAX_TIME_S: Final = 1e11  # of a timer; libraries ask for infinity

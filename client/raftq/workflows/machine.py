@@ -27,8 +27,8 @@ import msgspec
 from raftq.errors import MisuseError
 from raftq.jobs.serialization.arguments import decode
 from raftq.jobs.serialization.stored_errors import load_error
-from raftq.wire import workflows as wire
-from raftq.wire.workflows import Entry, Event, Row
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.entries import Entry, Event, Row
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
 from raftq.workflows import matching

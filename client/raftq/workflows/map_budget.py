@@ -3,7 +3,7 @@
 from asyncio import Future
 from typing import Any, Final
 
-from raftq.wire.workflows import MAX_JOURNAL_BYTES
+from raftq.wire.journal.entries import MAX_JOURNAL_BYTES
 from raftq.worker.exceptions import Reject
 from raftq.workflows.machine import Command, Machine
 

@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from raftq.wire.workflows import Entry, Row
+from raftq.wire.journal.entries import Entry, Row
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.values import outlines_match
 

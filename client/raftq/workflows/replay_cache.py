@@ -9,7 +9,7 @@ journal still has that entry in that place. So a refused commit, a restore and a
 import asyncio
 from typing import Final, NamedTuple
 
-from raftq.wire.workflows import MAX_JOURNAL_BYTES
+from raftq.wire.journal.entries import MAX_JOURNAL_BYTES
 from raftq.workflows.journal import Bookmark
 from raftq.workflows.machine import Machine
 

@@ -23,12 +23,12 @@ from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
-from raftq.wire import signals
-from raftq.wire import workflows as wire
-from raftq.wire.forks import copy_of, fork_advice, has_failed
 from raftq.wire.jobs import ON_REQUEST, SUSPECT_EXPIRED_LEASES
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal import signals
+from raftq.wire.journal.entries import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
+from raftq.wire.journal.forks import copy_of, fork_advice, has_failed
 from raftq.wire.task_logs import LogRecord
-from raftq.wire.workflows import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import running_task
 from raftq.worker.deadlines import Limit

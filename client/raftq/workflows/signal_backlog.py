@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from raftq.wire import workflows as wire
-from raftq.wire.workflow_api import MAX_NAME_CHARS
+from raftq.wire.journal import entries as wire
+from raftq.wire.workflows import MAX_NAME_CHARS
 
 # A body does not see dropped and duplicate signals, so it cannot restart because of them.
 MAX_UNCONSUMED_BYTES: Final = wire.MAX_JOURNAL_BYTES // 2

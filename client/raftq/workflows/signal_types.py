@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from raftq.jobs.serialization.pydantic_hints import adapter_of
-from raftq.wire.workflows import SignalType
+from raftq.wire.journal.entries import SignalType
 
 MAX_TYPES: Final = 10  # in one status
 MAX_SCHEMA_BYTES: Final = 4_096  # of all schemas in one status, which each waiting workflow stores

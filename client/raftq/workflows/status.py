@@ -10,8 +10,8 @@ import msgspec
 
 from raftq.jobs import job_state
 from raftq.model.tasks import Task
-from raftq.wire import workflows as wire
-from raftq.wire.workflows import MAX_LISTED
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.entries import MAX_LISTED
 from raftq.workflows.machine import CHILD_KINDS, Command, Machine
 from raftq.workflows.signal_types import describe_types
 

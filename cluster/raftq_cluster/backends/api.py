@@ -21,7 +21,7 @@ from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow, ValueRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.prefixes import PrefixRow
 
 # --- callbacks --------------------------------------------------------------------------------
@@ -229,13 +229,13 @@ class InboxTask(NamedTuple):
     value: bytes
 
 
-class Admission(Protocol):
+class InsertValidator(Protocol):
     """Applies a node's validation and limits to the tasks that do not pass through its service."""
 
     max_value_bytes: int
     max_stored_bytes: int
 
-    def admit(self, task: InboxTask) -> Insert | str:
+    def validate(self, task: InboxTask) -> Insert | str:
         """Return the insert for a task, or the reason to reject it. Never raises."""
         ...
 
@@ -398,8 +398,8 @@ class EventListener(Protocol):
         """Called with the events of each applied entry that has any."""
         ...
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        """Called after :meth:`applied` with the entry's marks for the job history, if it has any."""
+    def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
+        """Called after :meth:`applied` with the entry's events for the job history, if it has any."""
         ...
 
     def logged(self, ids: Sequence[str]) -> None:

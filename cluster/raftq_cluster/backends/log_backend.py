@@ -102,8 +102,8 @@ class LogBackend(ABC):
             sink(index, outcomes)
         if applied.events and self._event_listener is not None:
             self._event_listener.applied(index, machine.now_ms, applied.events)
-            if applied.marks:
-                self._event_listener.marked(index, machine.now_ms, applied.marks)
+            if applied.history:
+                self._event_listener.record_history(index, machine.now_ms, applied.history)
         if applied.logged and self._event_listener is not None:
             self._event_listener.logged(applied.logged)
         if self._ready_listener is not None:

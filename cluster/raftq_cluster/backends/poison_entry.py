@@ -22,7 +22,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 
 # Limit on the empty entries that finish deferred work. Each takes up to a few milliseconds.
 _MAX_EMPTY_ENTRIES: Final = 10_000
@@ -119,7 +119,7 @@ class Recovery:
                 ) from error
             self.split[index] = repr(error)
             return False
-        self._report_marks(machine, applied.marks)
+        self._report_marks(machine, applied.history)
         return True
 
     def _apply_split(self, machine: Machine, entry: Entry) -> bool:
@@ -144,9 +144,9 @@ class Recovery:
         self._report_marks(machine, marks)
         return True
 
-    def _report_marks(self, machine: Machine, marks: Sequence[Mark]) -> None:
+    def _report_marks(self, machine: Machine, marks: Sequence[HistoryEvent]) -> None:
         if marks and self._listener is not None:
-            self._listener.marked(machine.index, machine.now_ms, marks)
+            self._listener.record_history(machine.index, machine.now_ms, marks)
 
     def check_can_resume(self, machine: Machine, now_ms: int) -> None:
         """Check that nodes can run on the replayed state at the time ``now_ms``. The state does not change.
@@ -177,14 +177,16 @@ def _single_operations(entry: Entry) -> Iterator[Operation]:
                 yield operation
 
 
-def _apply_and_settle(machine: Machine, now_ms: int, operations: Sequence[Operation]) -> list[Mark]:
+def _apply_and_settle(
+    machine: Machine, now_ms: int, operations: Sequence[Operation]
+) -> list[HistoryEvent]:
     """Apply operations, then empty entries until no deferred work is left, at the machine's index. Return the marks."""
-    index, marks = machine.index, list[Mark]()
+    index, marks = machine.index, list[HistoryEvent]()
     for count in range(_MAX_EMPTY_ENTRIES):
         machine.index = index - 1  # ``apply`` demands a higher index
         marks += machine.apply(
             index, now_ms, machine.prng.state, [] if count else [operations]
-        ).marks
+        ).history
         if count and not machine.is_behind():
             break
     return marks

@@ -199,5 +199,5 @@ def _matches(task: Task, page: TaskPage) -> bool:
         and query.queue in {"", task.queue.name}
         and (not query.state or task.is_in_state(query.state))
         and (not query.claimant or (task.is_held() and task.work.claimant == query.claimant))
-        and (not page.after or page.after in (task.traits.after or ()))
+        and (not page.after or page.after in (task.shared.after or ()))
     )

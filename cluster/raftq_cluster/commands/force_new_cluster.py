@@ -22,7 +22,7 @@ from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.commands.history import carry_over
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Address, Settings
-from raftq_cluster.history.recovery import ReplayedMarks
+from raftq_cluster.history.recovery import ReplayedHistory
 
 CONNECT_TIMEOUT_S: Final = 2.0
 
@@ -55,8 +55,8 @@ def force(settings: Settings, new_dir: Path, *, assume_yes: bool) -> None:
         StartError: another member still runs, this node is the only member, or a directory cannot be used.
     """
     files, old_dir = DiskFiles(), Path(settings.data_dir)
-    marks = ReplayedMarks()
-    survivor = read_survivor(files, old_dir, listener=marks)
+    events = ReplayedHistory()
+    survivor = read_survivor(files, old_dir, listener=events)
     _check_cluster_is_lost(survivor)
     node_id = survivor.identity.node_id
     click.echo(
@@ -70,7 +70,7 @@ def force(settings: Settings, new_dir: Path, *, assume_yes: bool) -> None:
     )
     _confirm(assume_yes=assume_yes)
     identity = write_new_cluster(files, new_dir, survivor, SystemRandom())
-    carry_over(survivor, marks, old_dir, new_dir, identity.cluster_id)
+    carry_over(survivor, events, old_dir, new_dir, identity.cluster_id)
     click.echo(
         NEXT_STEPS.format(node=node_id, cluster=identity.cluster_id, directory=new_dir, old=old_dir)
     )

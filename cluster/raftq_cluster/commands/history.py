@@ -21,14 +21,14 @@ from raftq_cluster.backends.raft.membership.forced_recovery import Survivor
 from raftq_cluster.backends.raft.storage.data_dir import read_identity
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.files import DiskFiles
-from raftq_cluster.backends.raft.values.loading import ValueLoader
 from raftq_cluster.backends.raft.values.reader import ValueReader
+from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Settings
 from raftq_cluster.history import copying, store
-from raftq_cluster.history.database import Database, Program
+from raftq_cluster.history.database import Database, SqlGenerator
 from raftq_cluster.history.ownership import OwnedDatabase
-from raftq_cluster.history.recovery import ReplayedMarks
+from raftq_cluster.history.recovery import ReplayedHistory
 from raftq_cluster.history.sqlite import FILE_NAME, SqliteDatabase
 
 
@@ -129,7 +129,7 @@ async def _postgres_tables(settings: Settings) -> tuple[Database, str]:
 
 
 def carry_over(
-    survivor: Survivor, marks: ReplayedMarks, old_dir: Path, new_dir: Path, cluster_id: str
+    survivor: Survivor, events: ReplayedHistory, old_dir: Path, new_dir: Path, cluster_id: str
 ) -> None:
     """Copy the history into the directory of a new cluster, which continues the survivor's log. A failure is printed."""
     old, new = old_dir / FILE_NAME, new_dir / FILE_NAME
@@ -139,7 +139,7 @@ def carry_over(
             if (source := Path(f"{old}{suffix}")).exists():
                 shutil.copy(source, f"{new}{suffix}")
         with closing(survivor.store.values):
-            asyncio.run(_continue_in(new, survivor, marks, cluster_id))
+            asyncio.run(_continue_in(new, survivor, events, cluster_id))
     except (OSError, BackendError) as error:
         shutil.rmtree(new.parent, ignore_errors=True)
         click.echo(
@@ -150,29 +150,31 @@ def carry_over(
 
 
 async def _continue_in(
-    path: Path, survivor: Survivor, marks: ReplayedMarks, cluster_id: str
+    path: Path, survivor: Survivor, events: ReplayedHistory, cluster_id: str
 ) -> None:
     state = survivor.state
     reader = ValueReader(survivor.store, lambda: state.machine, asyncio.to_thread)
     load = ValueLoader(reader, on_omitted=lambda: None).rows
     async with _closing(SqliteDatabase(path)) as file:
         old_cluster = OwnedDatabase(file, lambda: survivor.identity.cluster_id)
-        await marks.write(old_cluster, state.index, state.machine.now_ms, load)
+        await events.write(old_cluster, state.index, state.machine.now_ms, load)
         await old_cluster.write(_give_to(cluster_id))
     await reader.close()
 
 
-def _give_to(cluster_id: str) -> Program[None]:
+def _give_to(cluster_id: str) -> SqlGenerator[None]:
     yield from store.set_coverage(replace((yield from store.coverage()), cluster=cluster_id))
 
 
 async def record_in_postgres(
-    settings: Settings, marks: ReplayedMarks, index: int, now_ms: int, loader: ValueLoader
+    settings: Settings, events: ReplayedHistory, index: int, now_ms: int, loader: ValueLoader
 ) -> None:
-    """Add the marks of a replay that has ended with this entry. A failure is printed."""
+    """Add the events of a replay that has ended with this entry. A failure is printed."""
     try:
         async with _opened(settings, is_read_only=False) as (tables, cluster_id):
-            await marks.write(OwnedDatabase(tables, lambda: cluster_id), index, now_ms, loader.rows)
+            await events.write(
+                OwnedDatabase(tables, lambda: cluster_id), index, now_ms, loader.rows
+            )
     except (BackendError, StartError) as error:
         click.echo(f"The job history lacks the jobs of the last entries: {error}")
 

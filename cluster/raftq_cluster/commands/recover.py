@@ -36,11 +36,11 @@ from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.history.recovery import ReplayedMarks
+from raftq_cluster.history.recovery import ReplayedHistory
 from raftq_cluster.service.backup import export_file
-from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.sql_inserts import SqlInsertValidator
 
 _MAX_DESCRIPTION_CHARS: Final = 500
 _MAX_LISTED_OPERATIONS: Final = 1_000  # of those after the damage
@@ -130,8 +130,8 @@ def _report_damage(damage: Damage, index: int) -> None:
 
 def _recover_raft(settings: Settings, index: int, new_dir: Path, *, assume_yes: bool) -> None:
     files, old_dir = DiskFiles(), Path(settings.data_dir)
-    marks = ReplayedMarks()
-    recovery = Recovery(index, builds_rows=False, listener=marks)
+    events = ReplayedHistory()
+    recovery = Recovery(index, builds_rows=False, listener=events)
     survivor = read_survivor(files, old_dir, recovery)
     machine, node_id = survivor.state.machine, survivor.identity.node_id
     _report(recovery, machine)
@@ -142,7 +142,7 @@ def _recover_raft(settings: Settings, index: int, new_dir: Path, *, assume_yes: 
     )
     _confirm(f"Make a new cluster from {node_id}, and from no other node?", assume_yes=assume_yes)
     cluster_id = write_new_cluster(files, new_dir, survivor, SystemRandom()).cluster_id
-    carry_over(survivor, marks, old_dir, new_dir, cluster_id)
+    carry_over(survivor, events, old_dir, new_dir, cluster_id)
     directory = shlex.quote(str(new_dir))
     click.echo(
         NEXT_STEPS.format(node=node_id, cluster=cluster_id, directory=directory, old=old_dir)
@@ -161,13 +161,13 @@ async def _recover_postgres(
         listens=not settings.postgres_poll,
         statement_s=None,
     )
-    marks = ReplayedMarks()
-    recovery = Recovery(index, builds_rows=True, listener=marks)
+    events = ReplayedHistory()
+    recovery = Recovery(index, builds_rows=True, listener=events)
     connection = await log_connection.connect(database)
     try:
         # An export includes the tasks of the inbox. Otherwise they stay there for the nodes.
-        admission = InboxAdmission(Limits(max_value_bytes=settings.max_value_bytes))
-        replayed = await log.replay(connection, database, recovery, admission if export else None)
+        validator = SqlInsertValidator(Limits(max_value_bytes=settings.max_value_bytes))
+        replayed = await log.replay(connection, database, recovery, validator if export else None)
         _report(recovery, replayed.machine)
         if export is not None:
             store = await log_connection.read_store_info(database)
@@ -188,7 +188,7 @@ async def _recover_postgres(
         connection.close()
     async with log.value_loader(database, replayed.machine) as loader:
         index, now_ms = replayed.last.log_index, replayed.machine.now_ms
-        await record_in_postgres(settings, marks, index, now_ms, loader)
+        await record_in_postgres(settings, events, index, now_ms, loader)
     click.echo(f"Schema {database.schema} is recovered. Start the nodes.")
 
 
@@ -238,7 +238,7 @@ def _without_bytes(value: object) -> str:
     return f"<{len(value)} bytes>" if isinstance(value, bytes) else repr(value)
 
 
-def _mark_cancelled_dependents(machine: Machine) -> None:
+def _event_cancelled_dependents(machine: Machine) -> None:
     """Write deferred cancellations into the dependents, because an export does not say how a deleted task has ended."""
     links = machine.links
     for id_ in links.failures:
@@ -263,7 +263,7 @@ class _Offline(MemoryBackend):
         # import derives both again, from the settings and from the dependencies of the tasks.
         machine.pending_patterns.clear()
         machine.links.ended.clear()
-        _mark_cancelled_dependents(machine)
+        _event_cancelled_dependents(machine)
         self._replace_state(machine)
         self._status = replace(super().status(), backend=backend, cluster_id=cluster_id)
 

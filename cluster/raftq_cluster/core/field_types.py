@@ -70,7 +70,7 @@ class OptionalFields(NamedTuple):
     parent: str = ""  # the id of the workflow that has inserted it; see ``handlers/parents``
     parent_stamp: Moment = 0  # that task's ``stamp``, until it has got the outcome; then 0
     stamp: Moment = 0  # tells a task that has had children from other tasks with its id
-    admitted: bool = False  # the workflow counts toward its queue's limits; see ``State.admit``
+    started: bool = False  # the workflow counts toward its queue's limits; see ``State.note_start``
     needs: str = ""  # the tasks whose results it takes, each as "ID@CREATED "; see ``State.keep``
     resumed_by: Moment = 0  # of a failed child workflow; see ``State.resumer_of``
 
@@ -80,7 +80,7 @@ OptionalTuple: TypeAlias = OptionalFields | tuple[()]
 _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
 _MOVED_AT: Final = OptionalFields._fields.index("moved_at")
-_ADMITTED: Final = OptionalFields._fields.index("admitted")
+_STARTED: Final = OptionalFields._fields.index("started")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
 _SUSPENDED: Final = OptionalFields._fields.index("suspended")
 _PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
@@ -118,9 +118,9 @@ def owes_outcome(optional: Sequence[Any]) -> bool:
     return len(optional) > _PARENT_STAMP and optional[_PARENT_STAMP] != 0
 
 
-def is_admitted(optional: Sequence[Any]) -> bool:
-    """Return ``admitted`` among the optional fields of a task."""
-    return len(optional) > _ADMITTED and bool(optional[_ADMITTED])
+def is_started(optional: Sequence[Any]) -> bool:
+    """Return ``started`` among the optional fields of a task."""
+    return len(optional) > _STARTED and bool(optional[_STARTED])
 
 
 def needs_of(optional: Sequence[Any]) -> str:

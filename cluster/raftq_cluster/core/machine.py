@@ -49,7 +49,7 @@ from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables import overhead
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 
 # The only operations that are allowed during an import.
@@ -80,7 +80,7 @@ class ApplyResult(NamedTuple):
 
     ``ready`` says for each queue how many waiting claims the service should submit, because tasks became claimable.
     ``wants_digest``: an operator wants to compare the digests of all nodes as of this entry. ``events`` are the changes
-    that the entry made, see :mod:`raftq_cluster.core.events`. ``marks`` are for the job history. ``logged`` has the ids
+    that the entry made, see :mod:`raftq_cluster.core.events`. ``history`` has the events for the job history. ``logged`` has the ids
     of the tasks whose logs have grown, which causes no event.
     """
 
@@ -88,7 +88,7 @@ class ApplyResult(NamedTuple):
     ready: dict[str, int]
     wants_digest: bool = False
     events: Sequence[Raw] = ()
-    marks: Sequence[Mark] = ()
+    history: Sequence[HistoryEvent] = ()
     logged: Sequence[str] = ()
 
 
@@ -204,9 +204,9 @@ class Machine(State):
             ready = {name: ready[name] for name in ready if not self.prefixes.is_closed(name)}
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []
-        marks, self.history.marks = self.history.marks, []
+        history, self.history.events = self.history.events, []
         logged, self.logged = self.logged, []
-        return ApplyResult(outcomes, ready, wants_digest, events, marks, logged)
+        return ApplyResult(outcomes, ready, wants_digest, events, history, logged)
 
     def _begin_entry(
         self, index: int, now_ms: int, seed: int, segments: Sequence[Sequence[Operation]]

@@ -366,9 +366,9 @@ class QueueStats(NamedTuple):
     blocked: int = 0  # this and the next are parts of ``delayed``
     retrying: int = 0
     kind: int = PLAIN_TASK  # that of the function to which the queue belongs
-    # What ``max_running`` limits: the claimed tasks and the admitted workflows. None if that equals ``claimed``.
+    # What ``max_running`` limits: the claimed tasks and the started workflows. None if that equals ``claimed``.
     running: int | None = None
-    woken: int | None = None  # the ready tasks that are admitted workflows; None if there are none
+    woken: int | None = None  # the ready tasks that are started workflows; None if there are none
     suspended: int = 0  # another part of ``delayed``
 
 

@@ -126,7 +126,7 @@ class Workflows(NamedTuple):
 class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
-    Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's held or admitted tasks, or 0 if the queue
+    Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's held or started tasks, or 0 if the queue
     has no ``max_running_per_group``; in strict order, a wait for a retry counts too.
     ``next_claim_at`` is the time from which the group's rate allows the next claim,
     or 0 if the rate imposes no wait.

@@ -43,7 +43,7 @@ from raftq_cluster.core.tables.failures import FailureTable
 from raftq_cluster.core.tables.first_versions import FirstVersions
 from raftq_cluster.core.tables.gc_index import GcIndex
 from raftq_cluster.core.tables.groups import Group
-from raftq_cluster.core.tables.history import HistoryMarks
+from raftq_cluster.core.tables.history import HistoryEvents
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure, JobLinks, need_name
@@ -57,7 +57,7 @@ from raftq_cluster.core.tables.overhead import (
     REFERENCE_BYTES,
     WORK_BYTES,
     Overhead,
-    traits_bytes,
+    shared_bytes,
 )
 from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.prng import Prng
@@ -69,8 +69,8 @@ from raftq_cluster.core.tables.task_fields import (
     NO_WORK,
     PLAIN,
     Work,
-    traits_of,
-    traits_with,
+    shared_fields_of,
+    shared_fields_with,
     work_of,
 )
 from raftq_cluster.core.tables.task_keys import TaskKeys
@@ -104,7 +104,7 @@ class MachineError(Exception):
 
 
 def _overhead_bytes(task: Task) -> int:
-    return traits_bytes(task.traits) + (0 if task.work is NO_WORK else WORK_BYTES)
+    return shared_bytes(task.shared) + (0 if task.work is NO_WORK else WORK_BYTES)
 
 
 class State:
@@ -211,7 +211,7 @@ class State:
         self.overhead = Overhead()
 
         # The current entry; in no snapshot. ``begin`` resets ``prng``, ``sorts_left`` and ``refused_groups``.
-        self.prng, self.history = Prng(), HistoryMarks()
+        self.prng, self.history = Prng(), HistoryEvents()
         self.sorts_left = 0  # what is left of ``MAX_SORTED``
         # By queue and group, the refusals of new tasks; see ``handlers/ceilings``.
         self.refused_groups: dict[tuple[str, str], Refused] = {}
@@ -270,10 +270,10 @@ class State:
                     continue
                 task.queue.count_held(task, -1)
                 kind = EXPIRED
-                self.mark(EXPIRED, task, task.work.claimant)
-            elif task.traits.group:
+                self.note_history(EXPIRED, task, task.work.claimant)
+            elif task.shared.group:
                 task.queue.set_retrying(task, False)
-            if task.traits.optional:
+            if task.shared.optional:
                 self.end_suspension(task)
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
@@ -325,8 +325,10 @@ class State:
             self.offered.add(task, value)
         if attempt or priority or err or group or optional:
             optional = as_inserted(optional, queue.name) if optional else optional
-            task.traits = traits_with(kind, encoding, attempt, priority, group, optional, err)
-            self.overhead.size_bytes += traits_bytes(task.traits)
+            task.shared = shared_fields_with(
+                kind, encoding, attempt, priority, group, optional, err
+            )
+            self.overhead.size_bytes += shared_bytes(task.shared)
             if group:
                 self.rate_limits.prepare_group(queue, group)
             if optional:
@@ -336,7 +338,7 @@ class State:
                 self.count_bytes(task, len(err))
                 self._add_failure(task)
         else:
-            task.traits = PLAIN[kind][encoding]
+            task.shared = PLAIN[kind][encoding]
         if kind == WORKFLOW:
             self.workflows.add(task, b"")
         if queue.can_expire:
@@ -398,27 +400,27 @@ class State:
         if task.serial:
             queue.serials[task.serial] = task
         self.timers.add(task)
-        if task.traits.group or task.traits.kind == WORKFLOW:
+        if task.shared.group or task.shared.kind == WORKFLOW:
             queue.count_held(task, 1)
-            self.admit(task)
+            self.note_start(task)
         else:
             queue.held += 1  # ``count_held`` inlined
         return task
 
-    def admit(self, task: Task) -> None:
-        """Admit a task if it is held and has a journal. Call this whenever either has become true.
+    def note_start(self, task: Task) -> None:
+        """Count a task as started if it is held and has a journal. Call this whenever either has become true.
 
-        An admitted workflow counts toward ``max_running`` and ``max_running_per_group`` until it leaves its queue. In
+        A started workflow counts toward ``max_running`` and ``max_running_per_group`` until it leaves its queue. In
         return, no limit or rate applies to its further claims. The counts do not change here, because it is held.
         """
-        traits = task.traits
+        shared = task.shared
         if (
-            traits.kind == WORKFLOW
-            and not traits.admitted
+            shared.kind == WORKFLOW
+            and not shared.started
             and task.is_held()
             and self.has_journal(task)
         ):
-            self.set_fields(task, admitted=True)
+            self.set_fields(task, started=True)
             task.queue.use_groups()
 
     def take_out(self, task: Task) -> None:
@@ -430,7 +432,7 @@ class State:
             self.timers.remove(task)
             if task.work.claimant and task.version:
                 task.queue.count_held(task, -1)
-            elif task.traits.group:
+            elif task.shared.group:
                 task.queue.set_retrying(task, False)
         else:
             self._drop_ready(task)
@@ -449,13 +451,13 @@ class State:
             self._make_ready(task)
         else:
             self.add_waiting(task)
-            self.admit(task)
+            self.note_start(task)
 
     def add_waiting(self, task: Task) -> None:
         """Put a task into the timers, and count it as held if it has a lease."""
         if task.work.claimant and task.version:
             task.queue.count_held(task, 1)
-        elif task.traits.group and task.work.claims:
+        elif task.shared.group and task.work.claims:
             task.queue.set_retrying(task, True)
         self.timers.add(task)
 
@@ -464,7 +466,7 @@ class State:
         task.at = self.now_ms + lease_ms
         task.queue.count_held(task, 1)
         self.timers.add(task)
-        self.admit(task)
+        self.note_start(task)
 
     def _make_ready(self, task: Task) -> None:
         queue = task.queue
@@ -489,10 +491,10 @@ class State:
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
         if queue.history_ms or self.history.claimed_at or queue.name in self.docs.functions:
-            self.mark(kind, task, claimant)
+            self.note_history(kind, task, claimant)
         if task.pos <= WAITING:  # ``take_out`` inlined
             self.timers.remove(task)
-            if not (task.traits.group or task.traits.admitted):
+            if not (task.shared.group or task.shared.started):
                 queue.held -= 1 if has_lease else 0  # ``count_held`` inlined
             elif has_lease:
                 queue.count_held(task, -1)
@@ -500,19 +502,19 @@ class State:
                 queue.set_retrying(task, False)
         else:
             self._drop_ready(task)
-        if (task.traits.optional or task.id in self.links.dependents) and not task.has_ended():
+        if (task.shared.optional or task.id in self.links.dependents) and not task.has_ended():
             self.announce_end(task, kind == DONE, result)
         self._remove_task(task)
 
-    def mark(self, kind: int, task: Task, by: str, after: TaskRow | None = None) -> None:
+    def note_history(self, kind: int, task: Task, by: str, after: TaskRow | None = None) -> None:
         """Report an event to the job history, before the task changes; see ``tables/history``."""
         queue = task.queue
         retention_ms = queue.history_ms
         if queue.effective.history_ms is None and queue.name in self.docs.functions:
             retention_ms = self.docs.functions[queue.name].history_ms
-        count = len(self.history.marks)
+        count = len(self.history.events)
         self.history.add(kind, task, by, after, retention_ms)
-        if task.id in self.logs and len(self.history.marks) > count:
+        if task.id in self.logs and len(self.history.events) > count:
             self.history.attach_journal(self.logs[task.id])
 
     def collect_ready_task(self, queue: Queue) -> None:
@@ -526,10 +528,10 @@ class State:
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
-        if (task.id in self.logs or task.traits.optional or self.links.needed) and self.keep(task):
+        if (task.id in self.logs or task.shared.optional or self.links.needed) and self.keep(task):
             return
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
-        self.mark(COLLECTED, task, "")
+        self.note_history(COLLECTED, task, "")
         if not task.has_ended():
             self.announce_end(task, False, b"")
         self._remove_task(task)
@@ -543,16 +545,16 @@ class State:
 
     def _remove_task(self, task: Task) -> None:
         """Remove a task that is neither ready nor waiting from all tables."""
-        if task.traits.after:
+        if task.shared.after:
             self.drop_links(task)
         if task.id in self.logs:
             self.count_logs(task, self.logs.pop(task.id), -1)
         task.pos = DELETED
         self.first_versions.end(task.id, task.version)
         del self.tasks[task.id]
-        value, traits = task.value, task.traits
+        value, shared = task.value, task.shared
         # ``uncount_contents`` inlined
-        if traits is PLAIN[traits.kind][traits.encoding] and type(value) is bytes:
+        if shared is PLAIN[shared.kind][shared.encoding] and type(value) is bytes:
             self.value_bytes -= len(value)
             task.queue.usage.size_bytes -= len(value)
             task.queue.size_bytes -= len(value)
@@ -574,8 +576,8 @@ class State:
         self.touched.append(task.seq)
         self.save(task)
         self.uncount_contents(task)
-        optional = with_fields(task.traits.optional, **fields)
-        task.traits = traits_of(task.row()._replace(optional=optional))
+        optional = with_fields(task.shared.optional, **fields)
+        task.shared = shared_fields_of(task.row()._replace(optional=optional))
         self.count_contents(task)
 
     # --- the end of a task -----------------------------------------------------------------------
@@ -588,7 +590,7 @@ class State:
         """
         has_dependents, is_child = (
             task.id in self.links.dependents,
-            owes_outcome(task.traits.optional),
+            owes_outcome(task.shared.optional),
         )
         if not (has_dependents or is_child):
             return
@@ -602,13 +604,13 @@ class State:
 
     def parent_of(self, task: Task) -> Task | None:
         """Return the task that waits for a child's outcome, unless that task is deleted."""
-        if not owes_outcome(task.traits.optional):
+        if not owes_outcome(task.shared.optional):
             return None
-        fields = OptionalFields(*task.traits.optional)
+        fields = OptionalFields(*task.shared.optional)
         parent = self.tasks.get(fields.parent)
         is_same = (
             parent is not None
-            and OptionalFields(*parent.traits.optional).stamp == fields.parent_stamp
+            and OptionalFields(*parent.shared.optional).stamp == fields.parent_stamp
         )
         return parent if is_same else None
 
@@ -617,11 +619,11 @@ class State:
 
         That ends when the parent restarts, needs a fork, or ends, unless it is such a child itself.
         """
-        fields = OptionalFields(*task.traits.optional)
+        fields = OptionalFields(*task.shared.optional)
         parent = self.tasks.get(fields.parent) if fields.resumed_by else None
         if parent is None or self._run_of(parent) != fields.resumed_by:
             return None
-        own = OptionalFields(*parent.traits.optional)
+        own = OptionalFields(*parent.shared.optional)
         can_continue = (
             own.resumed_by != 0 if parent.has_ended() else own.reason_code != "needs_fork"
         )
@@ -629,21 +631,21 @@ class State:
 
     def _run_of(self, parent: Task) -> int:
         """Return a parent's stamp, changed by each restart."""
-        stamp: int = OptionalFields(*parent.traits.optional).stamp
+        stamp: int = OptionalFields(*parent.shared.optional).stamp
         return stamp + self.logs_of(parent.id).journal.start
 
     def _post_outcome(self, child: Task, has_succeeded: bool, result: bytes) -> None:
         """Post a child's end, and remove its link. After a failure, free its key so that the parent can try again."""
-        fields, parent = OptionalFields(*child.traits.optional), self.parent_of(child)
+        fields, parent = OptionalFields(*child.shared.optional), self.parent_of(child)
         code = text = ""
         if not has_succeeded:
             code = (fields.reason_code or "cancelled") if fields.cancelled else "deleted"
             has_error = code in ("failed", "leases_expired", "deleted")
-            text = (has_error and child.traits.err[:MAX_OUTCOME_CHARS]) or fields.cancelled
+            text = (has_error and child.shared.err[:MAX_OUTCOME_CHARS]) or fields.cancelled
         if child.has_ended():  # otherwise it is being deleted
             frees_key = not has_succeeded and fields.key != ""
             self.set_fields(child, parent_stamp=0, replaced=fields.replaced or frees_key)
-            can_resume = code == "failed" and child.traits.kind == WORKFLOW
+            can_resume = code == "failed" and child.shared.kind == WORKFLOW
             if can_resume and parent is not None and not parent.has_ended():
                 self.set_fields(child, resumed_by=self._run_of(parent))
         if parent is not None:  # even if it has ended, because it can be requeued
@@ -654,7 +656,7 @@ class State:
 
     def failure_of(self, task: Task) -> Failure:
         """Describe the end of a task that has not succeeded."""
-        fields = OptionalFields(*task.traits.optional)
+        fields = OptionalFields(*task.shared.optional)
         how = "was replaced" if fields.replaced else "was deleted"
         if fields.cancelled:
             how = _HOW_IT_ENDED.get(fields.reason_code, "was cancelled")
@@ -662,19 +664,19 @@ class State:
 
     def cancel_dependent(self, dependent: Task, failure: Failure) -> None:
         """Mark a blocked task as cancelled if it needed the success of the task that has failed."""
-        own = OptionalFields(*dependent.traits.optional)
+        own = OptionalFields(*dependent.shared.optional)
         if not own.after_needs or own.cancelled:
             return
         if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
             return  # it has only waited for the earlier use of its key to stop
         self.save(dependent)
         reason = f"its dependency {failure.id} {failure.how}"
-        dependent.traits.optional = own._replace(cancelled=reason, reason_code="dependency_failed")
+        dependent.shared.optional = own._replace(cancelled=reason, reason_code="dependency_failed")
 
     def relink(self, task: Task, old_id: str, new_id: str) -> None:
         """Make a blocked task wait for ``new_id`` instead of ``old_id``. The caller renumbers it."""
         self.save(task)
-        after = task.traits.after
+        after = task.shared.after
         assert after is not None
         self.links.remove(old_id, task)
         del after[old_id]
@@ -686,12 +688,12 @@ class State:
     def add_links(self, task: Task) -> None:
         """Register a task as a dependent of the tasks that it waits for."""
         self.links.add(task)
-        self.count_bytes(task, LINK_BYTES * len(task.traits.after or ()))
-        self.overhead.size_bytes += BLOCKED_BYTES if task.traits.after else 0
+        self.count_bytes(task, LINK_BYTES * len(task.shared.after or ()))
+        self.overhead.size_bytes += BLOCKED_BYTES if task.shared.after else 0
 
     def drop_links(self, task: Task) -> None:
         """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
-        after, task.traits.after = task.traits.after or (), None
+        after, task.shared.after = task.shared.after or (), None
         for id_ in after:
             self.links.remove(id_, task)
         self.count_bytes(task, -LINK_BYTES * len(after))
@@ -705,33 +707,33 @@ class State:
 
     def count_contents(self, task: Task) -> None:
         """Add a task's value, headers and error to the size of the store, and the task to its indexes."""
-        self.count_bytes(task, len(task.value) + len(task.traits.err))
+        self.count_bytes(task, len(task.value) + len(task.shared.err))
         self.overhead.size_bytes += _overhead_bytes(task)
         if not isinstance(task.value, bytes):
             self._count_stored(task.queue, len(task.value), 1)
-        if task.traits.optional:
-            self.count_bytes(task, optional_bytes(task.traits.optional))
+        if task.shared.optional:
+            self.count_bytes(task, optional_bytes(task.shared.optional))
             self.task_keys.add(task)
-        if task.traits.err or task.traits.origin:
+        if task.shared.err or task.shared.origin:
             self._add_failure(task)
 
     def uncount_contents(self, task: Task) -> None:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
-        self.count_bytes(task, -len(task.value) - len(task.traits.err))
+        self.count_bytes(task, -len(task.value) - len(task.shared.err))
         self.overhead.size_bytes -= _overhead_bytes(task)
         if not isinstance(task.value, bytes):
             self._count_stored(task.queue, len(task.value), -1)
-        if task.traits.optional:
-            self.count_bytes(task, -optional_bytes(task.traits.optional))
+        if task.shared.optional:
+            self.count_bytes(task, -optional_bytes(task.shared.optional))
             self.task_keys.remove(task)
-        if task.traits.origin:
+        if task.shared.origin:
             self.failures.remove(task)
-        elif task.traits.err and not task.has_ended():
+        elif task.shared.err and not task.has_ended():
             self.retried_failures.remove(task)
 
     def set_modified(self, task: Task) -> None:
         """Record that a task, which must have its own ``Work``, has changed now."""
-        if task.traits.err or task.traits.origin:  # the failure tables are sorted by this time
+        if task.shared.err or task.shared.origin:  # the failure tables are sorted by this time
             self.uncount_contents(task)
             task.work.modified = self.now_ms
             self.count_contents(task)
@@ -739,7 +741,7 @@ class State:
             task.work.modified = self.now_ms
 
     def _add_failure(self, task: Task) -> None:
-        if task.traits.origin:
+        if task.shared.origin:
             self.failures.add(task)
         elif not task.has_ended():  # a failed child keeps its error, and is not retried
             self.retried_failures.add(task)
@@ -788,7 +790,7 @@ class State:
 
     def free_key(self, task: Task) -> None:
         """Let a new task use the key of one that has ended."""
-        if key_of(task.traits.optional):
+        if key_of(task.shared.optional):
             self.set_fields(task, replaced=True)
 
     def keep(self, task: Task) -> bool:
@@ -812,7 +814,7 @@ class State:
     def post(self, task: Task, record: LogRecord) -> None:
         """Add mail to a task's inbox, and make the task ready if it is suspended. Its version stays the same."""
         self.append_record(task, record)
-        if is_suspended(task.traits.optional):
+        if is_suspended(task.shared.optional):
             self.take_out(task)
             self.end_suspension(task)
             task.at = min(task.at, self.now_ms)
@@ -821,14 +823,14 @@ class State:
 
     def end_suspension(self, task: Task) -> None:
         """Clear the flag ``suspended`` of a task that has left the timers, if it is set."""
-        traits = task.traits
-        if is_suspended(traits.optional):
+        shared = task.shared
+        if is_suspended(shared.optional):
             # In place, because ``set_fields`` would triple the time of an entry in which very many timers are due.
             self.touched.append(task.seq)
             self.save(task)
-            self.overhead.size_bytes -= traits_bytes(traits)
-            traits.optional = with_fields(traits.optional, suspended=False)
-            self.overhead.size_bytes += traits_bytes(traits)
+            self.overhead.size_bytes -= shared_bytes(shared)
+            shared.optional = with_fields(shared.optional, suspended=False)
+            self.overhead.size_bytes += shared_bytes(shared)
 
     def trim_log(self, task: Task, name: str, position: int) -> None:
         """Drop the records of a log before ``position``, which must not be beyond its end."""
@@ -848,7 +850,7 @@ class State:
 
     def write_status(self, task: Task, logs: TaskLogs, status: bytes) -> None:
         """Set the status in the logs that ``open_logs`` has returned, and keep the index of workflows up to date."""
-        if task.traits.kind == WORKFLOW:
+        if task.shared.kind == WORKFLOW:
             self.workflows.change_status(task, logs.status, status)
         logs.set_status(status)
 
@@ -967,29 +969,29 @@ class State:
         self.save_queue(queue)
         queue.size += 1
         queue.usage.tasks += 1
-        if task.traits.after:  # its links move with it
-            link_bytes = LINK_BYTES * len(task.traits.after)
+        if task.shared.after:  # its links move with it
+            link_bytes = LINK_BYTES * len(task.shared.after)
             task.queue.usage.size_bytes -= link_bytes
             queue.usage.size_bytes += link_bytes
             task.queue.size_bytes -= link_bytes
             queue.size_bytes += link_bytes
-        if task.traits.group:
-            self.rate_limits.prepare_group(queue, task.traits.group)
+        if task.shared.group:
+            self.rate_limits.prepare_group(queue, task.shared.group)
         if task.id in self.logs:
             self._move_logs(task, queue)
         task.queue = queue
-        if task.traits.optional:
+        if task.shared.optional:
             self.links.count_needs(task, 1)
-        if task.traits.kind == WORKFLOW:
+        if task.shared.kind == WORKFLOW:
             self.workflows.add(task, self.logs_of(task.id).status)
-        if task.traits.admitted:  # only in a restore or an import, because a move clears it
-            queue.count_admitted(task, 1)
+        if task.shared.started:  # only in a restore or an import, because a move clears it
+            queue.count_started(task, 1)
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
         queue.start_retention(task)
 
     def add_plain(self, task: Task) -> None:
-        """Add a restored task with ``PLAIN`` traits and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined.
+        """Add a restored task with ``PLAIN`` shared and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined.
 
         It must not be a workflow. Its value is not offered, because ``offer_values_from`` follows a restore.
         """
@@ -1013,11 +1015,11 @@ class State:
             queue.claimed_once -= 1
         elif claims:
             queue.count_claims(claims, 0)
-        if task.traits.kind == WORKFLOW:
+        if task.shared.kind == WORKFLOW:
             self.workflows.remove(task)
-            if task.traits.admitted:
-                queue.count_admitted(task, -1)
-        if task.traits.optional:
+            if task.shared.started:
+                queue.count_started(task, -1)
+        if task.shared.optional:
             self.links.count_needs(task, -1)
         if task.serial:
             queue.serials.pop(task.serial, None)

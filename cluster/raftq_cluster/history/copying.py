@@ -13,7 +13,7 @@ from typing import Final
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.history import store
 from raftq_cluster.history.coverage import EVERYTHING, Coverage, Span
-from raftq_cluster.history.database import Database, Program
+from raftq_cluster.history.database import Database, SqlGenerator
 from raftq_cluster.history.rows import Row
 
 # With these, a position has at most the 18 digits that a cursor allows, and is negative until the year 2255.
@@ -80,12 +80,12 @@ def _batches_of(source: Database) -> AsyncIterator[store.Batch]:
     return batches(EVERYTHING, lambda it: source.read(store.batch_for_peer(it, is_complete=False)))
 
 
-def _count_and_first_time() -> Program[tuple[int, int]]:
+def _count_and_first_time() -> SqlGenerator[tuple[int, int]]:
     ((count, since),) = yield "SELECT count(*), min(ended) FROM raftq.history", ()
     return count, since
 
 
-def _add_unless_recorded(span: Span, rows: list[Row]) -> Program[None]:
+def _add_unless_recorded(span: Span, rows: list[Row]) -> SqlGenerator[None]:
     """Add renumbered rows, except those that the store has kept when a recovery gave its cluster a new id."""
     ids = list({row.id for row in rows})
     sql = (

@@ -1,7 +1,7 @@
 """The interface between the history's SQL and the databases that run it.
 
-The SQL exists once, in ``search`` and ``store``. Their functions are *programs*: generators that yield statements and are
-sent the resulting rows. A database runs a whole program, so SQLite needs one switch to its thread and not one for each
+The SQL exists once, in ``search`` and ``store``. Their functions are *SQL generators*: they yield statements and are
+sent the resulting rows. A database runs a whole generator, so SQLite needs one switch to its thread and not one for each
 statement. The SQL is PostgreSQL's and SQLite's common subset, with ``?`` for parameters, the schema raftq for tables, and
 ``LIKE`` for a match that ignores the case of ASCII letters.
 """
@@ -10,7 +10,7 @@ from collections.abc import Generator, Sequence
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 T = TypeVar("T")
-Program: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
+SqlGenerator: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
 
 
 class Database(Protocol):
@@ -21,12 +21,12 @@ class Database(Protocol):
         """The disk space or memory that the rows took after this node's last write."""
         ...
 
-    async def read(self, program: Program[T]) -> T:
-        """Run a program that changes nothing, and return its result."""
+    async def read(self, generator: SqlGenerator[T]) -> T:
+        """Run a generator that changes nothing, and return its result."""
         ...
 
-    async def write(self, program: Program[T]) -> T:
-        """Run a program in a transaction. No other write runs at the same time, on any node that shares the tables."""
+    async def write(self, generator: SqlGenerator[T]) -> T:
+        """Run a generator in a transaction. No other write runs at the same time, on any node that shares the tables."""
         ...
 
     async def compact(self) -> None:

@@ -116,9 +116,9 @@ class Deletions:
     async def _continue(self, deletion: store.Deletion, tenant: str) -> bool:
         """Run one transaction of a deletion, and return whether it is done."""
         async with self._turns[tenant]:
-            program = store.continue_deletion(deletion, self._cursors.get(deletion.id))
+            generator = store.continue_deletion(deletion, self._cursors.get(deletion.id))
             try:
-                cursor = await self._database.write(program)
+                cursor = await self._database.write(generator)
             except BackendError:
                 self._cursors.clear()  # the database may have lost its last transactions
                 raise

@@ -9,8 +9,8 @@ from typing import Final
 
 from raftq_cluster.history import store
 from raftq_cluster.history.coverage import Eviction
-from raftq_cluster.history.database import Program
-from raftq_cluster.history.search import portion
+from raftq_cluster.history.database import SqlGenerator
+from raftq_cluster.history.search import batch
 
 EVICTED_ROWS: Final = 200  # in one transaction
 # ``patterns.prefix_of``, and estimates of the bytes of a row with its index entries. "{0}" is the name of the row.
@@ -49,13 +49,13 @@ _DELETE_STATS: Final = (
 )
 
 
-def evict() -> Program[bool]:
+def evict() -> SqlGenerator[bool]:
     """Delete some rows of the largest prefix, or its statistics if it has no rows left. Return False if all is empty."""
     largest = yield "SELECT prefix, oldest FROM raftq.history_usage ORDER BY bytes DESC LIMIT 1", ()
     if not largest:
         return False
     ((prefix, oldest),) = largest
-    full = yield from portion([(_OF_PREFIX, [prefix, oldest])], "ORDER BY position", EVICTED_ROWS)
+    full = yield from batch([(_OF_PREFIX, [prefix, oldest])], "ORDER BY position", EVICTED_ROWS)
     sql = f"SELECT position, ended {_ROWS_OF_PREFIX} ORDER BY position LIMIT ?"
     if rows := (yield sql, [prefix, oldest, full[0] if full else EVICTED_ROWS]):
         position, ended = rows[-1]

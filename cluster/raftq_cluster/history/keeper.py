@@ -1,4 +1,4 @@
-"""Keep one node's history: write the marks of the log, fill gaps, purge erased records, and enforce retention and size."""
+"""Keep one node's history: write the events of the log, fill gaps, purge erased records, and enforce retention and size."""
 
 import asyncio
 import logging
@@ -12,11 +12,10 @@ from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.core.queries import AllSettings, Time
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history import eviction, store
-from raftq_cluster.history.database import Database, Program, T
+from raftq_cluster.history.database import Database, SqlGenerator, T
 from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, Space, overlap
-from raftq_cluster.history.marks import rows_on_disk, with_values
 from raftq_cluster.history.ownership import OwnedDatabase
 from raftq_cluster.history.peers import (
     CALL,
@@ -29,6 +28,7 @@ from raftq_cluster.history.peers import (
 from raftq_cluster.history.purging import Purging
 from raftq_cluster.history.recorder import BATCH_BYTES, Entry, Recorder
 from raftq_cluster.history.sqlite import SqliteDatabase
+from raftq_cluster.history.stored_values import rows_on_disk, with_values
 
 WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 # A write is postponed while the buffer grows by this much in each interval, but only for so many intervals.
@@ -80,36 +80,36 @@ class History:
         """See ``EventListener.restart``."""
         self._recorder.restart(index, now_ms)
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+    def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
         """See ``EventListener.marked``."""
         try:
-            self._add(index, now_ms, marks)
+            self._add(index, now_ms, events)
         except Exception:  # noqa: BLE001 - the history must never stop a node
             _log.exception("the job history skips the log entry %d", index)
             self._recorder.restart(index, now_ms)  # which leaves a gap
 
-    def _add(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        marks = self._recorder.within_quotas(marks)
-        on_disk = rows_on_disk(marks)
+    def _add(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
+        events = self._recorder.within_quotas(events)
+        on_disk = rows_on_disk(events)
         loading = None
         if on_disk:  # ask now, because the file of a deleted task does not stay
             loaded = asyncio.ensure_future(self._backend.load_values(on_disk))
-            loading = asyncio.create_task(with_values(marks, loaded))
-        self._recorder.add(index, now_ms, marks, loading)
+            loading = asyncio.create_task(with_values(events, loaded))
+        self._recorder.add(index, now_ms, events, loading)
         if self._recorder.size_bytes >= BATCH_BYTES:
             self._has_batch.set()
 
     # --- for clients --------------------------------------------------------------------------
 
-    async def read(self, program: Program[T], patterns: Sequence[str] = EVERY_QUEUE) -> T:
-        """Run a program on a store that reflects every task and deletion that was acknowledged before this call.
+    async def read(self, generator: SqlGenerator[T], patterns: Sequence[str] = EVERY_QUEUE) -> T:
+        """Run a generator on a store that reflects every task and deletion that was acknowledged before this call.
 
-        The program must return no rows of queues that none of the patterns matches: their deletions may be pending.
+        The generator must return no rows of queues that none of the patterns matches: their deletions may be pending.
         """
         deletions = await self._deletions.current()
         await self.write()
         await self._deletions.apply(deletions, patterns)
-        return await self._database.read(program)
+        return await self._database.read(generator)
 
     async def delete(self, id_: str, selection: Selection, tenant: str, space: Space) -> int:
         """Delete records on all nodes, under a new unique id. Return how many this node had."""
@@ -130,7 +130,7 @@ class History:
         yield from self._purging.warnings()
         if self._database.refusal:
             yield self._database.refusal
-        elif "write" in self._failures and self._recorder.has_marks():
+        elif "write" in self._failures and self._recorder.has_events():
             yield f"new jobs may be missing from the history: {self._failures['write']}"
 
     # --- background work ----------------------------------------------------------------------
@@ -153,7 +153,7 @@ class History:
         ]
 
     async def stop(self) -> None:
-        """Write the remaining marks, and close the database. Call this after the backend has stopped."""
+        """Write the remaining events, and close the database. Call this after the backend has stopped."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -201,9 +201,9 @@ class History:
         self._has_batch.clear()
 
     async def write(self) -> None:
-        """Write the marks of all entries that have been applied."""
+        """Write the events of all entries that have been applied."""
         now = await self._backend.read(Time(), stale=True)
-        self._recorder.add(now.index, now.value)  # covers the last entries, if they had no marks
+        self._recorder.add(now.index, now.value)  # covers the last entries, if they had no events
         async with self._writing:
             is_behind = True
             while is_behind and self._recorder:
@@ -288,12 +288,12 @@ class History:
 async def _loaded(entry: Entry) -> Entry:
     if entry.loading is None:
         return entry
-    return entry._replace(marks=await asyncio.shield(entry.loading))
+    return entry._replace(events=await asyncio.shield(entry.loading))
 
 
 async def _with_timelines(entries: list[Entry]) -> list[Entry]:
-    """Convert the marks in a thread if they have long journals, which must hold up neither the loop nor a transaction."""
-    journals = [mark.journal for entry in entries for mark in entry.marks if mark.journal]
+    """Convert the events in a thread if they have long journals, which must hold up neither the loop nor a transaction."""
+    journals = [event.journal for entry in entries for event in entry.events if event.journal]
     if sum(len(chunk.value) for it in journals for chunk in it.chunks) <= _QUICK_JOURNAL_BYTES:
         return entries
     return await asyncio.to_thread(lambda: [it._replace(converted=it.rows()) for it in entries])

@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.history import store
-from raftq_cluster.history.database import Database, Program, T
+from raftq_cluster.history.database import Database, SqlGenerator, T
 
 
 class OwnedDatabase:
-    """A ``Database`` that runs programs only if the tables belong to a cluster. The first write marks new ones.
+    """A ``Database`` that runs generators only if the tables belong to a cluster. The first write adopts new ones.
 
     Every transaction checks this, because an operator can restore PostgreSQL's tables while the nodes run.
     ``cluster_id`` is called when the id is first needed.
@@ -21,7 +21,7 @@ class OwnedDatabase:
         self._get_cluster_id = cluster_id
         self._cluster_id = ""
         self.refusal = ""
-        """Why the last program was refused, with the remedy; "" if it was not."""
+        """Why the last generator was refused, with the remedy; "" if it was not."""
         self.compact = database.compact
         self.purge = database.purge
         self.close = database.close
@@ -30,17 +30,19 @@ class OwnedDatabase:
     def used_bytes(self) -> int:
         return self._database.used_bytes
 
-    async def read(self, program: Program[T]) -> T:
-        return await self._database.read(self._checked(program, self._own_id(), marks=False))
+    async def read(self, generator: SqlGenerator[T]) -> T:
+        return await self._database.read(self._checked(generator, self._own_id(), adopts=False))
 
-    async def write(self, program: Program[T]) -> T:
-        return await self._database.write(self._checked(program, self._own_id(), marks=True))
+    async def write(self, generator: SqlGenerator[T]) -> T:
+        return await self._database.write(self._checked(generator, self._own_id(), adopts=True))
 
     def _own_id(self) -> str:
         self._cluster_id = self._cluster_id or self._get_cluster_id()
         return self._cluster_id
 
-    def _checked(self, program: Program[T], cluster_id: str, *, marks: bool) -> Program[T]:
+    def _checked(
+        self, generator: SqlGenerator[T], cluster_id: str, *, adopts: bool
+    ) -> SqlGenerator[T]:
         coverage = yield from store.coverage()
         if coverage.cluster not in ("", cluster_id):
             self.refusal = (
@@ -49,6 +51,6 @@ class OwnedDatabase:
             )
             raise BackendError("internal", self.refusal)  # a retry cannot help
         self.refusal = ""
-        if marks and not coverage.cluster:
+        if adopts and not coverage.cluster:
             yield from store.set_coverage(replace(coverage, cluster=cluster_id))
-        return (yield from program)
+        return (yield from generator)

@@ -51,8 +51,8 @@ async def answer(request: bytes, database: Database, purged: Collection[str]) ->
         return msgpack.encode([id_ for id_ in call.ids if id_ in purged])
     if isinstance(call, _GetRestored):
         return msgpack.encode((await database.read(store.coverage())).restored)
-    program = store.batch_for_peer(call.wanted, is_complete=call.is_complete)
-    return msgpack.encode(await database.read(program))
+    generator = store.batch_for_peer(call.wanted, is_complete=call.is_complete)
+    return msgpack.encode(await database.read(generator))
 
 
 async def learn_of_restore(database: Database, peers: Peers, member: str) -> None:

@@ -1,10 +1,10 @@
-"""Buffer the marks of applied log entries until they are written. Pure.
+"""Buffer the events of applied log entries until they are written. Pure.
 
 Applying an entry never waits for the history. If the buffer is full, its oldest entries are dropped. Each entry knows
 the span of the log that it stands for, so the store sees a gap wherever spans do not meet.
 
 Large values must neither fill the buffer nor be loaded from disk without a limit. So while the buffer is half full, each
-prefix can add only a few of them between two writes. Its other marks lose their contents.
+prefix can add only a few of them between two writes. Its other events lose their contents.
 """
 
 from collections import Counter, deque
@@ -16,7 +16,7 @@ from raftq_cluster.core.field_types import optional_bytes, with_fields
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.stored_value import Stored
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.rows import Row, last_position, rows_of
 
@@ -27,25 +27,25 @@ _MAX_TAKEN_BYTES: Final = 20 * 2**20
 MAX_BURST_BYTES: Final = 2 * 2**20  # that a prefix can add to a half-full buffer
 OMITTED: Final = Stored(0)  # stands for a value that the buffer had no capacity for
 _OMITTED_RESULT: Final = b'{"omitted":"the node could not write the history fast enough"}'
-_MARK_BYTES: Final = 700  # the memory of a mark without its values
+_EVENT_BYTES: Final = 700  # the memory of an event without its values
 
 
 class Entry(NamedTuple):
-    """The marks of the log entry ``log_index``. ``span`` includes the entries without marks before it.
+    """The events of the log entry ``log_index``. ``span`` includes the entries without events before it.
 
-    If some of their values are on disk, ``loading`` gives the marks with all values in memory.
+    If some of their values are on disk, ``loading`` gives the events with all values in memory.
     """
 
     span: Span
     log_index: int
-    marks: Sequence[Mark]
+    events: Sequence[HistoryEvent]
     size_bytes: int
-    loading: Awaitable[Sequence[Mark]] | None
+    loading: Awaitable[Sequence[HistoryEvent]] | None
     converted: list[Row] | None = None
 
     def rows(self) -> list[Row]:
-        """Return the rows for the marks, unless they have been ``converted`` in advance."""
-        return self.converted or rows_of(self.log_index, self.span.until, self.marks)
+        """Return the rows for the events, unless they have been ``converted`` in advance."""
+        return self.converted or rows_of(self.log_index, self.span.until, self.events)
 
 
 class Recorder:
@@ -66,9 +66,9 @@ class Recorder:
         """Return whether all entries in the buffer are newer than the log entry ``index``."""
         return not self._entries or self._entries[0].log_index > index
 
-    def has_marks(self) -> bool:
+    def has_events(self) -> bool:
         """Return whether a record or an attempt waits to be written."""
-        return any(entry.marks for entry in self._entries)
+        return any(entry.events for entry in self._entries)
 
     def restart(self, index: int, now_ms: int) -> None:
         """Skip to a log entry, as after loading a snapshot."""
@@ -80,33 +80,33 @@ class Recorder:
         position = last_position(index)
         self._entries.append(Entry(Span(position, position, now_ms, now_ms), index, (), 0, None))
 
-    def within_quotas(self, marks: Sequence[Mark]) -> list[Mark]:
-        """Return the marks to :meth:`add`, without the contents that exceed the quota of their prefix."""
+    def within_quotas(self, events: Sequence[HistoryEvent]) -> list[HistoryEvent]:
+        """Return the events to :meth:`add`, without the contents that exceed the quota of their prefix."""
         size_bytes, result = self.size_bytes, []
-        for mark in marks:
-            mark_bytes, fits = _size_of(mark), True
-            if size_bytes + mark_bytes > MAX_BUFFER_BYTES // 2:
-                prefix = prefix_of(mark.before.queue)
-                self._bursts[prefix] += mark_bytes
+        for event in events:
+            event_bytes, fits = _size_of(event), True
+            if size_bytes + event_bytes > MAX_BUFFER_BYTES // 2:
+                prefix = prefix_of(event.before.queue)
+                self._bursts[prefix] += event_bytes
                 fits = self._bursts[prefix] <= MAX_BURST_BYTES and size_bytes < MAX_BUFFER_BYTES
-            result.append(mark if fits else _without_contents(mark))
-            size_bytes += mark_bytes if fits else _MARK_BYTES
+            result.append(event if fits else _without_contents(event))
+            size_bytes += event_bytes if fits else _EVENT_BYTES
         return result
 
     def add(
         self,
         index: int,
         now_ms: int,
-        marks: Sequence[Mark] = (),
-        loading: Awaitable[Sequence[Mark]] | None = None,
+        events: Sequence[HistoryEvent] = (),
+        loading: Awaitable[Sequence[HistoryEvent]] | None = None,
     ) -> None:
-        """Add the marks of an entry. All earlier marks must have been added. An old index is ignored."""
+        """Add the events of an entry. All earlier events must have been added. An old index is ignored."""
         if index <= self._index:
             return
         span = Span(last_position(self._index), last_position(index), self._now_ms, now_ms)
         self._index, self._now_ms = index, now_ms
-        size_bytes = _MARK_BYTES + sum(map(_size_of, marks))
-        self._entries.append(Entry(span, index, marks, size_bytes, loading))
+        size_bytes = _EVENT_BYTES + sum(map(_size_of, events))
+        self._entries.append(Entry(span, index, events, size_bytes, loading))
         self.size_bytes += size_bytes
         while self.size_bytes > MAX_BUFFER_BYTES and len(self._entries) > 1:
             self.size_bytes -= self._entries.popleft().size_bytes
@@ -136,20 +136,20 @@ class Recorder:
         self.size_bytes += sum(entry.size_bytes for entry in taken)
 
 
-def _without_contents(mark: Mark) -> Mark:
+def _without_contents(event: HistoryEvent) -> HistoryEvent:
     def bare(row: TaskRow) -> TaskRow:
         optional = with_fields(row.optional, headers=b"", needs="")
         return row._replace(value=OMITTED, err=first_line(row.err), optional=optional)
 
-    after = None if mark.after is None else bare(mark.after)
-    return mark._replace(
-        before=bare(mark.before), after=after, result=_OMITTED_RESULT, journal=None
+    after = None if event.after is None else bare(event.after)
+    return event._replace(
+        before=bare(event.before), after=after, result=_OMITTED_RESULT, journal=None
     )
 
 
-def _size_of(mark: Mark) -> int:
-    _, _, _, _, before, after, result, journal = mark
-    size_bytes = _MARK_BYTES + len(before.value) + len(result)
+def _size_of(event: HistoryEvent) -> int:
+    _, _, _, _, before, after, result, journal = event
+    size_bytes = _EVENT_BYTES + len(before.value) + len(result)
     if before.optional:
         size_bytes += optional_bytes(before.optional)
     if journal is not None:

@@ -1,6 +1,6 @@
 """Record the jobs that end in the log entries that an offline recovery replays.
 
-A node that has crashed has not written its last marks, and no node has those after a poison entry. The recovered
+A node that has crashed has not written its last events, and no node has those after a poison entry. The recovered
 cluster starts from a snapshot, so nothing else could supply them.
 """
 
@@ -8,15 +8,15 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from raftq_cluster.core.events import Raw
 from raftq_cluster.core.outcomes import ValueRow
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Database
-from raftq_cluster.history.marks import rows_on_disk, with_values
 from raftq_cluster.history.recorder import Recorder
+from raftq_cluster.history.stored_values import rows_on_disk, with_values
 
 
-class ReplayedMarks:
-    """An ``EventListener`` that keeps the newest marks of a replay, as many as a ``Recorder`` holds."""
+class ReplayedHistory:
+    """An ``EventListener`` that keeps the newest events of a replay, as many as a ``Recorder`` holds."""
 
     def __init__(self) -> None:
         self._recorder = Recorder()
@@ -31,8 +31,8 @@ class ReplayedMarks:
     def logged(self, ids: Sequence[str]) -> None:
         """Ignore the growth of logs."""
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        self._recorder.add(index, now_ms, marks)
+    def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
+        self._recorder.add(index, now_ms, events)
 
     async def write(
         self,
@@ -49,9 +49,9 @@ class ReplayedMarks:
         while self._recorder:
             entries = self._recorder.take()
             for number, entry in enumerate(entries):
-                if load is not None and (rows := rows_on_disk(entry.marks)):
+                if load is not None and (rows := rows_on_disk(entry.events)):
                     entries[number] = entry._replace(
-                        marks=await with_values(entry.marks, load(rows))
+                        events=await with_values(entry.events, load(rows))
                     )
             while not await database.write(store.add_entries(entries)):
                 pass

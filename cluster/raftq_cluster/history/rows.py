@@ -1,7 +1,7 @@
-"""Turn the state machine's marks into the rows of the history table. Pure.
+"""Turn the state machine's events into the rows of the history table. Pure.
 
 A row is the end of an attempt or of a task; the second kind is a *record*. Its ``position`` is the log index followed by
-the number of the mark, so it is the same on all nodes.
+the number of the event, so it is the same on all nodes.
 
 A job keeps raftq's own fields in the member ``#`` of its value (``raftq.jobs.job_state``). A record has the value without
 this header, and takes the result from it.
@@ -16,13 +16,13 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import DecodeError, Raw, Struct, field, json
 
 from raftq.wire.history import MAX_FIELD_BYTES, Signal, Step
-from raftq.wire.workflows import SignalWait, TimelineMap
-from raftq_cluster.core import events
+from raftq.wire.journal.entries import SignalWait, TimelineMap
+from raftq_cluster.core import events as kinds
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import Stored
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.task_state import role_of, state_of
 from raftq_cluster.history.workflows import recorded_timeline
 
@@ -30,16 +30,16 @@ from raftq_cluster.history.workflows import recorded_timeline
 OUTCOMES: Final = ("finished", "failed", "cancelled", "retried", "expired", "released")
 FINISHED, FAILED, CANCELLED, RETRIED, EXPIRED, RELEASED = range(len(OUTCOMES))
 _OUTCOME_OF_EVENT: Final = {
-    events.DONE: FINISHED,
-    events.FAILED: FAILED,
-    events.DELETED: CANCELLED,
-    events.COLLECTED: CANCELLED,
-    events.RETRIED: RETRIED,
-    events.EXPIRED: EXPIRED,
-    events.RELEASED: RELEASED,
-    events.MOVED: RELEASED,
+    kinds.DONE: FINISHED,
+    kinds.FAILED: FAILED,
+    kinds.DELETED: CANCELLED,
+    kinds.COLLECTED: CANCELLED,
+    kinds.RETRIED: RETRIED,
+    kinds.EXPIRED: EXPIRED,
+    kinds.RELEASED: RELEASED,
+    kinds.MOVED: RELEASED,
 }
-_MARK_BITS: Final = 20  # a log entry has fewer than 2**20 marks
+_EVENT_BITS: Final = 20  # a log entry has fewer than 2**20 events
 _MAX_BINARY_BYTES: Final = (MAX_FIELD_BYTES - 2) // 4 * 3  # fits as a string in Base64
 _MAX_PARENTS: Final = 100
 _MAX_PARENT_CHARS: Final = 64  # the longest id
@@ -107,22 +107,22 @@ _decode_header: Final = json.Decoder(_Header).decode
 
 def last_position(index: int) -> int:
     """Return the highest position that a row of the log entry ``index`` can have; 0 for the empty log."""
-    return index << _MARK_BITS
+    return index << _EVENT_BITS
 
 
-def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
-    """Return the rows for the marks of a log entry."""
+def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row]:
+    """Return the rows for the events of a log entry."""
     rows: list[Row] = []
-    for position, mark in enumerate(marks, last_position(index - 1) + 1):
-        kind, _, retention_ms, started, task, after, _, _ = mark
+    for position, event in enumerate(events, last_position(index - 1) + 1):
+        kind, _, retention_ms, started, task, after, _, _ = event
         outcome = _OUTCOME_OF_EVENT[kind]
-        if kind == events.MOVED and after is not None and role_of(after.queue) == "done":
+        if kind == kinds.MOVED and after is not None and role_of(after.queue) == "done":
             outcome = FINISHED  # by another client, unless it is cancelled
         worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
         error = after.err if after is not None and outcome in {FAILED, RETRIED} else ""
         contents = _NO_CONTENTS
         if outcome <= CANCELLED:
-            outcome, error, contents = _record(mark, outcome, error)
+            outcome, error, contents = _record(event, outcome, error)
         elif not worker:
             continue  # no attempt has ended
         if error:
@@ -132,13 +132,13 @@ def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
     return rows
 
 
-def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[Any, ...]]:
+def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tuple[Any, ...]]:
     """Return a record's state and error, which the task can correct, and its columns from ``key`` on."""
-    task = mark.after or mark.before
+    task = event.after or event.before
     details = Details(priority=task.priority)
     value, header = _value_and_header(task, details)
-    if mark.result and not header.result:  # a child has both
-        header = _header_in(mark.result)
+    if event.result and not header.result:  # a child has both
+        header = _header_in(event.result)
     key = ""
     if task.optional:
         fields = OptionalFields(*task.optional)
@@ -148,18 +148,18 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[Any, 
             outcome, error = FAILED, task.err
         elif fields.cancelled:
             outcome, details.reason = CANCELLED, fields.cancelled
-    if outcome == CANCELLED and mark.by != mark.before.claimant:  # a holder only carries it out
-        details.by = mark.by
+    if outcome == CANCELLED and event.by != event.before.claimant:  # a holder only carries it out
+        details.by = event.by
     result = ""
     if header is not _NO_HEADER and outcome == FINISHED:
         details.result_omitted = str(header.omitted)[:MAX_FIELD_BYTES]
         details.truncated += ["result"] if header.truncated else []
         result = _json_field(bytes(header.result or header.value), "result", details)
-    if mark.journal is not None:
+    if event.journal is not None:
         is_dead_letter = outcome == FAILED and role_of(task.queue) != "done"
         needs_fork = OptionalFields(*task.optional).reason_code == "needs_fork"
         timeline = recorded_timeline(
-            mark.journal, OUTCOMES[outcome], can_requeue=is_dead_letter and not needs_fork
+            event.journal, OUTCOMES[outcome], can_requeue=is_dead_letter and not needs_fork
         )
         details.steps, details.signals, details.maps, details.signal_waits, is_complete = timeline
         details.truncated += [] if is_complete else ["steps"]

@@ -1,4 +1,4 @@
-"""The programs that read the history: searches, the attempts of a record, and statistics. See ``database``.
+"""The generators that read the history: searches, the attempts of a record, and statistics. See ``database``.
 
 A search walks one index backwards in time, and tests its other filters on each row. It chooses the index itself, and hides
 the other columns from the query planner in expressions such as ``outcome + 0``. So it can limit how many rows and
@@ -13,7 +13,7 @@ from msgspec import json
 
 from raftq.wire.durations import HOUR_MS
 from raftq.wire.history import SearchRequest, Selection
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, OUTCOMES, Details, Row
 
 MAX_EXAMINED_ROWS: Final = 5_000  # by one statement
@@ -144,9 +144,9 @@ def select(columns: str, conditions: Sequence[Condition], rest: str) -> Conditio
     return f"SELECT {columns} FROM raftq.history WHERE {where} {rest}", parameters  # noqa: S608 - no client's text
 
 
-def portion(
+def batch(
     conditions: Sequence[Condition], order: str, max_rows: int, max_chars: int = 0
-) -> Program[tuple[int, Cursor] | None]:
+) -> SqlGenerator[tuple[int, Cursor] | None]:
     """Return how many rows it takes to reach one of the limits, and the last of them; None if all rows stay below.
 
     An index must serve ``order``, an ``ORDER BY`` clause. ``max_chars`` defaults to ``MAX_PAGE_CHARS``.
@@ -163,7 +163,7 @@ def portion(
 
 def find(
     filter_: Filter, before: Cursor | None, limit: int, always: Sequence[Condition] = ()
-) -> Program[tuple[list[Row], Cursor | None]]:
+) -> SqlGenerator[tuple[list[Row], Cursor | None]]:
     """Return up to ``limit`` rows before a cursor, newest first, and the cursor to continue with, or None at the end.
 
     The rows also meet the conditions ``always``.
@@ -179,13 +179,13 @@ def find(
     return [row for row in rows if _has_text(row, filter_.text)], cursor
 
 
-def _last_examined(indexed: Sequence[Condition]) -> Program[Cursor | None]:
+def _last_examined(indexed: Sequence[Condition]) -> SqlGenerator[Cursor | None]:
     """Return the oldest row that one statement may examine; None if it may examine all."""
     rest = f"{_NEWEST_FIRST} LIMIT 1 OFFSET {MAX_EXAMINED_ROWS - 1}"
     rows = yield select("ended, position", indexed, rest)
     last = (rows[0][0], rows[0][1]) if rows else None
     large = [*indexed, *_down_to(last), (f"{ROW_CHARS} > {_SMALL_ROW_CHARS}", ())]
-    full = yield from portion(large, _NEWEST_FIRST, MAX_EXAMINED_ROWS)
+    full = yield from batch(large, _NEWEST_FIRST, MAX_EXAMINED_ROWS)
     return last if full is None else full[1]
 
 
@@ -203,7 +203,7 @@ def _chars_of(row: Row) -> int:
 
 def records(
     request: SearchRequest, readable: Sequence[str] | None, now_ms: int
-) -> Program[tuple[list[list[Row]], Cursor | None]]:
+) -> SqlGenerator[tuple[list[list[Row]], Cursor | None]]:
     """Return a page of records and the next cursor. ``readable`` has the permitted patterns, or is None for all.
 
     Each record is the last row of a list. In a search by id, the rows of its earlier attempts precede it.
@@ -234,7 +234,7 @@ def records(
             return page, before
 
 
-def _earlier_attempts(record: Row) -> Program[list[Row]]:
+def _earlier_attempts(record: Row) -> SqlGenerator[list[Row]]:
     """Return the rows of the attempts before a record, oldest first."""
     of_task: list[Condition] = [("id = ?", [record.id]), ("ended >= ?", [record.created])]
     always = [("created = ? AND queue || '' = ?", [record.created, record.queue])]
@@ -251,7 +251,7 @@ def _earlier_attempts(record: Row) -> Program[list[Row]]:
 
 def statistics(
     queue: str, readable: Sequence[str] | None, since: int, period_ms: int, now_ms: int
-) -> Program[Sequence[tuple[int, int, int, int]]]:
+) -> SqlGenerator[Sequence[tuple[int, int, int, int]]]:
     """Return the start of a period, an outcome, a rounded run time or -1, and how many rows have these three."""
     conditions: list[Condition] = [("hour > ? AND expires > ?", [since - HOUR_MS, now_ms])]
     if queue:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
 from raftq_cluster.history import eviction, unused_space
-from raftq_cluster.history.database import Program, T
+from raftq_cluster.history.database import SqlGenerator, T
 
 FILE_NAME: Final = Path("history", "history.sqlite")  # in the data directory
 # The same tables as in backends/postgres/sql. Every index of SQLite ends with the row's ``position`` implicitly.
@@ -75,7 +75,7 @@ class SqliteDatabase:
     """A :class:`~raftq_cluster.history.database.Database`. It is opened at its first use.
 
     Args:
-        path: the file. With None, the tables are in memory, and programs run in the caller's thread.
+        path: the file. With None, the tables are in memory, and generators run in the caller's thread.
         is_read_only: the file is never created, changed or deleted, and reads have no deadline.
     """
 
@@ -87,16 +87,16 @@ class SqliteDatabase:
         self._reader = self._writer if path is None else _Session(path, None)
         self._moving_pages = asyncio.Lock()  # a page must not move to where a purge has been
 
-    async def read(self, program: Program[T]) -> T:
+    async def read(self, generator: SqlGenerator[T]) -> T:
         if self._is_read_only:
-            return await self._call(self._reader, partial(_transaction, program))
+            return await self._call(self._reader, partial(_transaction, generator))
         if not self._writer.is_open:  # only the writer creates the tables
             await self._call(self._writer, _do_nothing)
-        return await self._call(self._reader, partial(_with_deadline, program))
+        return await self._call(self._reader, partial(_with_deadline, generator))
 
-    async def write(self, program: Program[T]) -> T:
+    async def write(self, generator: SqlGenerator[T]) -> T:
         # With the lock from the start, a write waits for one of ``raftqd history restore`` instead of failing.
-        work = partial(_transaction, self._measured(program), begin="BEGIN IMMEDIATE")
+        work = partial(_transaction, self._measured(generator), begin="BEGIN IMMEDIATE")
         return await self._call(self._writer, work)
 
     async def compact(self) -> None:
@@ -125,8 +125,8 @@ class SqliteDatabase:
         await self._reader.close()
         await self._writer.close()
 
-    def _measured(self, program: Program[T]) -> Program[T]:
-        result = yield from program
+    def _measured(self, generator: SqlGenerator[T]) -> SqlGenerator[T]:
+        result = yield from generator
         ((self.used_bytes,),) = yield _USED_BYTES, ()
         return result
 
@@ -164,11 +164,11 @@ class _Session:
         await self._in_thread(partial(self._close, deletes_file=deletes_file))
 
     def clear_unused_space(self, number: int, connection: sqlite3.Connection) -> bool:
-        """See ``unused_space.clear_portion``. Pass this to :meth:`call`."""
+        """See ``unused_space.clear_batch``. Pass this to :meth:`call`."""
         assert self._path is not None
         if self._descriptor is None:
             self._descriptor = os.open(self._path, os.O_RDWR)
-        return unused_space.clear_portion(connection, self._descriptor, number)
+        return unused_space.clear_batch(connection, self._descriptor, number)
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         if self._thread is None:
@@ -208,22 +208,24 @@ def _do_nothing(_connection: sqlite3.Connection) -> None:
     """Leave a connection as it is."""
 
 
-def _with_deadline(program: Program[T], connection: sqlite3.Connection) -> T:
+def _with_deadline(generator: SqlGenerator[T], connection: sqlite3.Connection) -> T:
     deadline_s = time.monotonic() + READ_TIMEOUT_S
     connection.set_progress_handler(lambda: time.monotonic() > deadline_s, _DEADLINE_CHECK_STEPS)
     try:
-        return _transaction(program, connection)
+        return _transaction(generator, connection)
     finally:
         connection.set_progress_handler(None, 0)
 
 
-def _transaction(program: Program[T], connection: sqlite3.Connection, begin: str = "BEGIN") -> T:
+def _transaction(
+    generator: SqlGenerator[T], connection: sqlite3.Connection, begin: str = "BEGIN"
+) -> T:
     rows: Sequence[Any] = None  # type: ignore[assignment] # a generator starts with None
     with connection:  # commits, or rolls back
         connection.execute(begin)
         while True:
             try:
-                sql, parameters = program.send(rows)
+                sql, parameters = generator.send(rows)
             except StopIteration as stop:
                 result: T = stop.value
                 return result

@@ -1,4 +1,4 @@
-"""The programs that change the history, and those that copy it to a peer. See ``database``.
+"""The generators that change the history, and those that copy it to a peer. See ``database``.
 
 Two rules hold after every transaction. The store has each row at most once, and counts it once in the statistics (see
 ``coverage``). And it takes no row that one of its registered deletions matches, wherever the row comes from.
@@ -15,20 +15,20 @@ from msgspec import json
 from raftq.wire.durations import HOUR_MS
 from raftq.wire.history import Selection
 from raftq_cluster.history.coverage import EVERYTHING, Coverage, Eviction, Span
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.recorder import Entry
 from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row
 from raftq_cluster.history.search import (
     COLUMNS,
     Condition,
     Cursor,
+    batch,
     filter_of,
     find,
     in_queue_ranges,
-    portion,
 )
 
-PORTION_ROWS: Final = 1_000  # the most that one statement deletes, or sends to a peer
+BATCH_ROWS: Final = 1_000  # the most that one statement deletes, or sends to a peer
 MAX_BATCH_CHARS: Final = 2**19  # of the rows for a peer, apart from the last one
 _MAX_INSERTED_ROWS: Final = 256  # in one statement; a power of two
 # Of the entries that are turned into rows at once. With PostgreSQL, that blocks the event loop.
@@ -58,18 +58,18 @@ class Deletion(NamedTuple):
     selection: Selection
 
 
-def coverage() -> Program[Coverage]:
+def coverage() -> SqlGenerator[Coverage]:
     """Return which part of the log the store has."""
     ((text,),) = yield "SELECT coverage FROM raftq.history_coverage", ()
     return json.decode(text, type=Coverage)
 
 
-def set_coverage(new: Coverage) -> Program[None]:
+def set_coverage(new: Coverage) -> SqlGenerator[None]:
     """Replace the coverage."""
     yield "UPDATE raftq.history_coverage SET coverage = ?", [json.encode(new).decode()]
 
 
-def last_expiry(pattern: str = "*") -> Program[int]:
+def last_expiry(pattern: str = "*") -> SqlGenerator[int]:
     """Return when the last row of the queues that a pattern matches expires; 0 if there is none."""
     if pattern == "*":
         ((expires,),) = yield "SELECT max(expires) FROM raftq.history", ()
@@ -83,7 +83,7 @@ def last_expiry(pattern: str = "*") -> Program[int]:
 # --- adding rows ----------------------------------------------------------------------------------
 
 
-def add_entries(entries: Sequence[Entry]) -> Program[bool]:
+def add_entries(entries: Sequence[Entry]) -> SqlGenerator[bool]:
     """Add the rows of log entries whose spans meet. Return False if the call must be repeated.
 
     Log time never goes back. So a row that is newer than the coverage, at a position within it, shows that the log was
@@ -99,7 +99,7 @@ def add_entries(entries: Sequence[Entry]) -> Program[bool]:
     return True
 
 
-def _add_part(entries: Sequence[Entry]) -> Program[bool]:
+def _add_part(entries: Sequence[Entry]) -> SqlGenerator[bool]:
     first, last = entries[0].span, entries[-1].span
     rows = [row for entry in entries for row in entry.rows()]
     before = yield from coverage()
@@ -113,7 +113,7 @@ def _add_part(entries: Sequence[Entry]) -> Program[bool]:
     return True
 
 
-def add(batch: Batch) -> Program[None]:
+def add(batch: Batch) -> SqlGenerator[None]:
     """Add those rows of a batch that the store lacks, unless a deletion matches them."""
     before = yield from coverage()
     rows = batch.rows
@@ -134,7 +134,7 @@ def add(batch: Batch) -> Program[None]:
             cursor = yield from _delete_some(deletion, cursor, since=min(times))
 
 
-def _insert(table: str, rows: Sequence[Sequence[Any]], suffix: str = "") -> Program[None]:
+def _insert(table: str, rows: Sequence[Sequence[Any]], suffix: str = "") -> SqlGenerator[None]:
     """Insert many rows with each statement, because SQLite's thread waits for the GIL after each one."""
     for chunk in _chunks(rows):
         values = ", ".join([f"({', '.join('?' * len(chunk[0]))})"] * len(chunk))
@@ -171,7 +171,7 @@ def _statistics_of(rows: Sequence[Row]) -> list[tuple[Any, ...]]:
     return [(*key, *total) for key, total in totals.items()]
 
 
-def batch_for_peer(wanted: Span, *, is_complete: bool) -> Program[Batch | None]:
+def batch_for_peer(wanted: Span, *, is_complete: bool) -> SqlGenerator[Batch | None]:
     """Return the first rows of a span that the store has without a gap, or None if it has no part of the span.
 
     With ``is_complete``, a part counts only if no row of it was evicted.
@@ -181,7 +181,7 @@ def batch_for_peer(wanted: Span, *, is_complete: bool) -> Program[Batch | None]:
     if span is None:
         return None
     in_span = ("position > ? AND position <= ?", [span.after, span.through])
-    if full := (yield from portion([in_span], "ORDER BY position", PORTION_ROWS, MAX_BATCH_CHARS)):
+    if full := (yield from batch([in_span], "ORDER BY position", BATCH_ROWS, MAX_BATCH_CHARS)):
         _, (ended, position) = full
         span = span._replace(through=position, until=ended)
     sql = f"SELECT {COLUMNS} FROM raftq.history WHERE position > ? AND position <= ? ORDER BY position"  # noqa: S608
@@ -197,10 +197,10 @@ def batch_for_peer(wanted: Span, *, is_complete: bool) -> Program[Batch | None]:
 # --- replacing rows -------------------------------------------------------------------------------
 
 
-def discard(after: int, through: int) -> Program[bool]:
+def discard(after: int, through: int) -> SqlGenerator[bool]:
     """Delete some rows in ``(after, through]`` as if they had never been added. Return whether none are left."""
     in_span = ("position > ? AND position <= ?", [after, through])
-    if full := (yield from portion([in_span], "ORDER BY position", PORTION_ROWS)):
+    if full := (yield from batch([in_span], "ORDER BY position", BATCH_ROWS)):
         _, (_, through) = full
     where = f"FROM raftq.history WHERE {in_span[0]}"
     if rows := list(map(Row._make, (yield f"SELECT {COLUMNS} {where}", [after, through]))):
@@ -212,7 +212,7 @@ def discard(after: int, through: int) -> Program[bool]:
     return full is None
 
 
-def replace_restored(span: Span) -> Program[bool]:
+def replace_restored(span: Span) -> SqlGenerator[bool]:
     """Discard some rows of an earlier restore. When none are left, open a gap for ``span``, and return True."""
     before = yield from coverage()
     if span.after > before.restored.after:
@@ -225,19 +225,19 @@ def replace_restored(span: Span) -> Program[bool]:
 # --- deletions ------------------------------------------------------------------------------------
 
 
-def register(deletion: Deletion) -> Program[None]:
+def register(deletion: Deletion) -> SqlGenerator[None]:
     """Apply a deletion to all rows that are added from now on."""
     row = (*deletion[:3], json.encode(deletion.selection).decode(), 0, 0)
     yield from _insert("raftq.history_deletions", [row], "ON CONFLICT (id) DO NOTHING")
 
 
-def completed_deletions() -> Program[dict[str, int]]:
+def completed_deletions() -> SqlGenerator[dict[str, int]]:
     """Return the deletions that have been applied to all rows: their ids, and how many records each has removed."""
     rows = yield "SELECT id, deleted FROM raftq.history_deletions WHERE is_done = 1", ()
     return dict(map(tuple, rows))
 
 
-def continue_deletion(deletion: Deletion, before: Cursor | None) -> Program[Cursor | None]:
+def continue_deletion(deletion: Deletion, before: Cursor | None) -> SqlGenerator[Cursor | None]:
     """Apply a deletion to some rows before a cursor. Return the next cursor, or None when it is done."""
     state = yield "SELECT is_done FROM raftq.history_deletions WHERE id = ?", [deletion.id]
     if not state:
@@ -250,13 +250,15 @@ def continue_deletion(deletion: Deletion, before: Cursor | None) -> Program[Curs
     return cursor
 
 
-def deleted_records(id_: str) -> Program[int]:
+def deleted_records(id_: str) -> SqlGenerator[int]:
     """Return how many records a deletion has removed from this store."""
     rows = yield "SELECT deleted FROM raftq.history_deletions WHERE id = ?", [id_]
     return sum(count for (count,) in rows)
 
 
-def _delete_some(deletion: Deletion, before: Cursor | None, since: int) -> Program[Cursor | None]:
+def _delete_some(
+    deletion: Deletion, before: Cursor | None, since: int
+) -> SqlGenerator[Cursor | None]:
     """Delete all rows of some tasks of which a row matches."""
     filter_ = filter_of(deletion.selection)
     filter_.indexed.append(("ended >= ? AND ended <= ?", [since, deletion.until]))
@@ -266,7 +268,7 @@ def _delete_some(deletion: Deletion, before: Cursor | None, since: int) -> Progr
         of_task = "id = ? AND ended <= ? AND created = ? AND queue || '' = ?"
         doomed: Condition = (of_task, [row.id, deletion.until, row.created, row.queue])
         others = (f"{of_task} AND position <> ?", [*doomed[1], row.position])
-        if full := (yield from portion([others], _OLDEST_FIRST, PORTION_ROWS)):
+        if full := (yield from batch([others], _OLDEST_FIRST, BATCH_ROWS)):
             # The task has too many attempts for one statement. The matching row stays, so it is found again.
             doomed = _first(full[0], others, _OLDEST_FIRST)
             cursor = (rows[0].ended, rows[0].position + 1)
@@ -292,16 +294,18 @@ def _first(count: int, condition: Condition, order: str) -> Condition:
 # --- retention ------------------------------------------------------------------------------------
 
 
-def delete_expired_rows(now_ms: int) -> Program[bool]:
+def delete_expired_rows(now_ms: int) -> SqlGenerator[bool]:
     """Delete some rows whose retention has ended. Return whether there may be more."""
     expired: Condition = ("expires <= ?", [now_ms])
-    if full := (yield from portion([expired], "ORDER BY expires", PORTION_ROWS)):
+    if full := (yield from batch([expired], "ORDER BY expires", BATCH_ROWS)):
         expired = _first(full[0], expired, "ORDER BY expires")
     yield f"DELETE FROM raftq.history WHERE {expired[0]}", expired[1]  # noqa: S608 - constant
     return full is not None
 
 
-def delete_expired_rest(now_ms: int, retention_ms: int, in_force: Collection[str]) -> Program[None]:
+def delete_expired_rest(
+    now_ms: int, retention_ms: int, in_force: Collection[str]
+) -> SqlGenerator[None]:
     """Delete expired statistics, expired deletions unless they are ``in_force``, and gaps older than ``retention_ms``."""
     yield "DELETE FROM raftq.history_stats WHERE expires <= ?", [now_ms]
     for (id_,) in (yield "SELECT id FROM raftq.history_deletions WHERE expires <= ?", [now_ms]):
@@ -312,6 +316,6 @@ def delete_expired_rest(now_ms: int, retention_ms: int, in_force: Collection[str
         yield from set_coverage(after)
 
 
-def record_eviction(eviction: Eviction) -> Program[None]:
+def record_eviction(eviction: Eviction) -> SqlGenerator[None]:
     """Record that rows have been deleted before their retention has ended."""
     yield from set_coverage((yield from coverage()).with_evictions([eviction]))

@@ -24,7 +24,7 @@ _LAYOUT: Final = "SELECT * FROM pragma_page_size, pragma_auto_vacuum"
 _INCREMENTAL: Final = 2  # only a file with auto-vacuum has pointer maps
 
 
-def clear_portion(connection: sqlite3.Connection, descriptor: int, number: int) -> bool:
+def clear_batch(connection: sqlite3.Connection, descriptor: int, number: int) -> bool:
     """Clear the pages of one pointer map, about 3 MB, and return whether there are more. Blocks.
 
     ``connection`` must be the only one of this process that writes. ``descriptor`` is the open database file, and

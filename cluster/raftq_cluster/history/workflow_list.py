@@ -1,13 +1,13 @@
-"""The program that lists the records of workflows in the order of their creation. See ``database`` and ``search``."""
+"""The generator that lists the records of workflows in the order of their creation. See ``database`` and ``search``."""
 
 import time
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 from raftq.wire.documents import MAX_TASK_KEY_BYTES
-from raftq.wire.workflow_api import WorkflowsRequest
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.history import search
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.rows import CANCELLED, OUTCOMES, Row
 from raftq_cluster.history.search import Condition, select
 
@@ -27,7 +27,7 @@ def records(
     patterns: Sequence[str] | None,
     span: tuple[int, Position],
     now_ms: int,
-) -> Program[tuple[list[Row], Position | None]]:
+) -> SqlGenerator[tuple[list[Row], Position | None]]:
     """Return the last records of the newest matching workflows, and the position to continue at; None at the end.
 
     Args:
@@ -69,7 +69,7 @@ def _filters(request: WorkflowsRequest, patterns: Sequence[str] | None) -> list[
     return filters
 
 
-def _by_key(prefix: str) -> Program[list[Condition]]:
+def _by_key(prefix: str) -> SqlGenerator[list[Condition]]:
     """Return conditions that the index of keys serves, if so few keys have the prefix that one statement can sort them."""
     highest = prefix + "\U0010ffff" * (MAX_TASK_KEY_BYTES // 4)
     in_range: Condition = ("key BETWEEN ? AND ? AND key <> ''", [prefix, highest])
@@ -84,14 +84,14 @@ def _between(created: str, since: int, before: Position) -> Condition:
     return sql, [since, before[0], *before]
 
 
-def _last_examined(since: int, before: Position) -> Program[int]:
+def _last_examined(since: int, before: Position) -> SqlGenerator[int]:
     """Return the earliest ``created`` that one statement may examine."""
     rest = f"ORDER BY created DESC LIMIT 1 OFFSET {search.MAX_EXAMINED_ROWS - 1}"
     rows = yield select("created", [_INDEXED, _between("created", since, before)], rest)
     return int(rows[0][0]) if rows else since
 
 
-def _rows(found: Sequence[tuple[int, str, int, int]]) -> Program[tuple[int, list[Row]]]:
+def _rows(found: Sequence[tuple[int, str, int, int]]) -> SqlGenerator[tuple[int, list[Row]]]:
     """Return how many of the rows fit in a page, and those of them that were not deleted meanwhile."""
     positions, chars = list[int](), 0
     for *_, position, row_chars in found:

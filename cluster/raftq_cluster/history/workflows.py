@@ -1,6 +1,6 @@
 """Copy the timeline of an ended workflow from its journal, which is deleted long before its record. Pure.
 
-``raftq.wire.workflows`` defines the journal. Any worker can write one, so only its valid beginning is read.
+``raftq.wire.journal.entries`` defines the journal. Any worker can write one, so only its valid beginning is read.
 """
 
 from itertools import takewhile
@@ -9,9 +9,15 @@ from typing import Any, Final, NamedTuple
 from msgspec import json
 from msgspec.structs import replace
 
-from raftq.wire import workflows
 from raftq.wire.history import Retry, Signal, Step
-from raftq.wire.signals import ReceivedSignal, SignalLog, settle
+from raftq.wire.journal.entries import (
+    SignalWait,
+    TimelineMap,
+    TimelineStep,
+    timeline_of,
+    valid_entries,
+)
+from raftq.wire.journal.signals import ReceivedSignal, SignalLog, settle
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.outcomes import LogPage
@@ -29,21 +35,21 @@ class RecordedTimeline(NamedTuple):
 
     steps: list[Step]
     signals: list[Signal]
-    maps: list[workflows.TimelineMap]
-    signal_waits: list[workflows.SignalWait]
+    maps: list[TimelineMap]
+    signal_waits: list[SignalWait]
     is_complete: bool
 
 
 def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> RecordedTimeline:
-    """Return the steps, signals, maps and waits in the journal of a mark.
+    """Return the steps, signals, maps and waits in the journal of an event.
 
     They end before a chunk that is still on disk, because it could not be loaded.
     """
     chunks = takewhile(lambda chunk: isinstance(chunk.value, bytes), journal.chunks)
     records = records_of(journal._replace(chunks=tuple(chunks)))[:MAX_ENTRIES]
-    entries = workflows.valid_entries((record.value for record in records), _MAX_READ_ITEMS)
+    entries = valid_entries((record.value for record in records), _MAX_READ_ITEMS)
     is_whole = len(entries) == journal.end - journal.start
-    timeline, received = workflows.timeline(entries), SignalLog(entries).signals
+    timeline, received = timeline_of(entries), SignalLog(entries).signals
     if is_whole:
         settle(received, state, can_requeue=can_requeue)
     steps = list(map(_step, timeline.steps[:MAX_ITEMS]))
@@ -61,7 +67,7 @@ def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> Rec
     return RecordedTimeline(steps, signals, maps, waits, is_complete)
 
 
-def _step(step: workflows.TimelineStep) -> Step:
+def _step(step: TimelineStep) -> Step:
     return Step(
         kind=step.kind,
         name=_cut(step.name),

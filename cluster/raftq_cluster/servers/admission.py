@@ -15,9 +15,9 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.service.access.authentication import Admission, Authenticator, Unauthenticated
+from raftq_cluster.service.access.authentication import Authenticator, TokenSession, Unauthenticated
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.quotas import Quotas, Reservation
+from raftq_cluster.service.quotas.tenants import Quotas, Reservation
 from raftq_cluster.service.refusals import over_limit, refusal_of
 
 MAX_ANONYMOUS_BODY_BYTES: Final = 16 * 2**10  # a sign-in with a long refresh token fits
@@ -39,7 +39,7 @@ class AdmissionControl:
         self.quotas: Final[Quotas] = authenticator.service.quotas
         self._authenticator = authenticator
 
-    def admit(self, secret: str, charge: Charge) -> Admission:
+    def admit(self, secret: str, charge: Charge) -> TokenSession:
         """Authenticate a token, charge the connection to it, and return the service with its permissions.
 
         Raises:

@@ -14,7 +14,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from raftq_cluster import platforms
 from raftq_cluster.core.outcomes import NotDone, Refused
 from raftq_cluster.net.pending_connections import PendingConnections
-from raftq_cluster.service.quotas import NO_TOKEN, Quota
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quota
 from raftq_cluster.service.service import STOPPING
 
 MAX_UNAUTHENTICATED: Final = 256

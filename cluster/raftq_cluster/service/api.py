@@ -31,7 +31,7 @@ from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Quotas
+from raftq_cluster.service.quotas.tenants import Quotas
 
 
 class Shards(Protocol):
@@ -73,7 +73,7 @@ class ServiceApi(Protocol):
         ...
 
     tenant: str
-    """The name of the client's token, under which ``service.quotas`` counts the client's use of the node."""
+    """The name of the client's token, under which ``service.quotas.tenants`` counts the client's use of the node."""
 
     def new_id(self) -> str:
         """Return a new task id."""

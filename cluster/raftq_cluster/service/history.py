@@ -11,18 +11,18 @@ from msgspec import UNSET, Raw, UnsetType, json
 from raftq.wire import history as wire
 from raftq.wire.durations import HOUR_MS
 from raftq.wire.formats import Format, value_from_json
-from raftq.wire.workflow_api import WorkflowsRequest
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
 from raftq_cluster.history import search, store, workflow_list
 from raftq_cluster.history.coverage import Coverage
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
-from raftq_cluster.service.quotas import NO_TOKEN, Quotas
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workers import release_of
 
@@ -58,9 +58,9 @@ class HistoryView:
     async def search(self, request: wire.SearchRequest, fmt: Format) -> wire.SearchReply:
         """Return a page of records, with their values encoded in ``fmt``."""
         readable = self._readable(request.queue)
-        program = search.records(request, readable, self._backend.now_ms())
+        generator = search.records(request, readable, self._backend.now_ms())
         (page, cursor), coverage = await self._read(
-            program, readable or [request.queue or EVERYWHERE]
+            generator, readable or [request.queue or EVERYWHERE]
         )
         return wire.SearchReply(
             records=[_record(rows, fmt, with_steps=bool(request.id)) for rows in page],
@@ -73,9 +73,11 @@ class HistoryView:
     ) -> tuple[list[wire.Record], workflow_list.Position | None, list[wire.Gap]]:
         """Return records with values in JSON, the next position and the gaps; see ``history.workflow_list``."""
         readable = self._readable(request.workflow)
-        program = workflow_list.records(request, readable, (since, before), self._backend.now_ms())
+        generator = workflow_list.records(
+            request, readable, (since, before), self._backend.now_ms()
+        )
         (rows, position), coverage = await self._read(
-            program, readable or [request.workflow or EVERYWHERE]
+            generator, readable or [request.workflow or EVERYWHERE]
         )
         records = [_record([row], "json", with_steps=False) for row in rows]
         return records, position, _gaps(coverage, request.workflow, readable, since, 0)
@@ -85,8 +87,8 @@ class HistoryView:
         now_ms, period_ms = self._backend.now_ms(), request.hours * HOUR_MS
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable(request.queue)
-        program = search.statistics(request.queue, readable, since, period_ms, now_ms)
-        rows, coverage = await self._read(program, ())  # deletions leave the statistics
+        generator = search.statistics(request.queue, readable, since, period_ms, now_ms)
+        rows, coverage = await self._read(generator, ())  # deletions leave the statistics
         periods = [
             wire.Period(
                 at=at,
@@ -119,9 +121,11 @@ class HistoryView:
             raise refusal_of(forbidden(permissions.READ, pattern))
         return [granted for granted, bits in self._grants if bits & permissions.READ]
 
-    async def _read(self, program: Program[T], patterns: Sequence[str]) -> tuple[T, Coverage]:
-        def with_coverage() -> Program[tuple[T, Coverage]]:
-            return (yield from program), (yield from store.coverage())
+    async def _read(
+        self, generator: SqlGenerator[T], patterns: Sequence[str]
+    ) -> tuple[T, Coverage]:
+        def with_coverage() -> SqlGenerator[tuple[T, Coverage]]:
+            return (yield from generator), (yield from store.coverage())
 
         return await self._run(partial(self._history.read, with_coverage(), patterns))
 

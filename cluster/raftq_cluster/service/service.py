@@ -52,9 +52,9 @@ from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.queue_gc import Collector
-from raftq_cluster.service.quotas import NO_TOKEN, Quotas
+from raftq_cluster.service.quotas.storage import StorageQuotas
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.storage_quotas import StorageQuotas
 from raftq_cluster.service.waiters import Waiters
 from raftq_cluster.service.workers import is_process
 

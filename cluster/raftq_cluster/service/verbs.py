@@ -49,7 +49,7 @@ from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.service import shard_rules as rules
-from raftq_cluster.service import signal_waits, streams, workflow_list, workflows
+from raftq_cluster.service import streams
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -70,6 +70,9 @@ from raftq_cluster.service.protocol.long_replies import (
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
 from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
+from raftq_cluster.service.workflows import actions as workflow_actions
+from raftq_cluster.service.workflows import listing as workflow_listing
+from raftq_cluster.service.workflows import signals
 
 Result: TypeAlias = tuple[int, wire.Reply]
 
@@ -549,15 +552,15 @@ _ALL: Final[tuple[Verb, ...]] = (
     OperationVerb("configure", requests.configure_of, responses.render_configure),
     OperationVerb("forget", requests.forget_of, responses.render_forget),
     OperationVerb("claim_docs", requests.claim_docs_of, responses.render_claim_docs),
-    OperationVerb("start_workflow", workflows.start_of, workflows.render_start),
+    OperationVerb("start_workflow", workflow_actions.start_of, workflow_actions.render_start),
     OperationVerb(
         "signal_workflow",
-        workflows.signal_of,
-        workflows.render_signal,
-        partial(signal_waits.send_and_wait, _call_by_name),
+        workflow_actions.signal_of,
+        workflow_actions.render_signal,
+        partial(signals.send_and_wait, _call_by_name),
     ),
     # Built on other verbs, each of which finds its own shard.
-    AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
+    AsyncVerb("fork_workflow", partial(workflow_actions.fork, _call_by_name), LOCAL),
     AsyncVerb("job", _job, LOCAL),
     AsyncVerb("stream", partial(streams.read, _call_by_name), LOCAL),
     AsyncVerb("jobs", partial(listing.jobs, _call_by_name), LOCAL),
@@ -578,11 +581,11 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("logs", _logs, Forward(by_id="id")),
     AsyncVerb(
         "workflows",
-        partial(workflows.read, _call_by_name),
+        partial(workflow_actions.read, _call_by_name),
         Forward(
             local_with=("id", "key"),
             by_queue="workflow",
-            merge=workflow_list.merge,
+            merge=workflow_listing.merge,
             lists_data=True,
             reads_history=True,
         ),

@@ -36,7 +36,7 @@ from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome
 from raftq_cluster.core.tables.idempotency import record_key, record_key_of
-from raftq_cluster.service.quotas import NO_TOKEN, Quota
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quota
 from raftq_cluster.service.workers import Wait, Workers
 
 # Delay before a retry while there is no leader: short compared with an election, yet long enough to cause no load.

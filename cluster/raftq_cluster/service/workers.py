@@ -25,7 +25,7 @@ from typing import Final
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.patterns import prefix_of
-from raftq_cluster.service.fair_lru import FairLru, K
+from raftq_cluster.service.quotas.fair_lru import FairLru, K
 
 MAX_WORKERS: Final = 5_000  # more than the default ``max_connections``
 MAX_ENDED: Final = 1_000  # ended workers in the list, of all nodes together

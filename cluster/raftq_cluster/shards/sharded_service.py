@@ -19,7 +19,7 @@ from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, Status
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, Outcome
-from raftq_cluster.service.quotas import NO_TOKEN
+from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.service import Service
 from raftq_cluster.shards.merging import merge_rows

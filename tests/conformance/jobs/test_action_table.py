@@ -27,7 +27,7 @@ import raftq
 import raftq_cluster
 from raftq import AsyncClient, Client, Task
 from raftq.model.task_logs import Append
-from raftq.wire import workflows as journal
+from raftq.wire.journal import entries as journal
 
 STARTED: Final = ("running", RETRY, DEAD)
 # The notes below the manual's table.
@@ -163,7 +163,7 @@ def by_http(urls: Urls, cells: list[Cell]) -> list[str]:
 
 def by_dashboard(urls: Urls, cells: list[Cell]) -> list[str]:
     program = Path(playwright.__file__).parent / "driver/node"
-    module = Path(raftq_cluster.__file__).parent / "servers/http/web/lib/actions.js"
+    module = Path(raftq_cluster.__file__).parent / "dashboard/lib/actions.js"
     work = json.dumps([(cell.action, cell.id) for cell in cells])
     command = [program, "--input-type=module", "-e", DASHBOARD, module.as_uri(), urls.http, work]
     ran = subprocess.run(command, capture_output=True, text=True, check=False)  # type: ignore[arg-type]

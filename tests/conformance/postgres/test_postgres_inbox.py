@@ -1,4 +1,4 @@
-"""A task that is inserted by SQL enters the log once, without any other write, in portions, and only if it is valid."""
+"""A task that is inserted by SQL enters the log once, without any other write, in batches, and only if it is valid."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,9 +24,9 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.rules import NEWEST
-from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.storage_quotas import StorageQuotas
+from raftq_cluster.service.quotas.storage import StorageQuotas
+from raftq_cluster.service.sql_inserts import SqlInsertValidator
 
 pytestmark = pytest.mark.asyncio
 INSERT_MANY = "SELECT count({0}.insert_bytes('/a', $1, 't' || n)) FROM generate_series(1, $2) n"
@@ -94,7 +94,7 @@ async def test_inbox_row_with_foreign_transaction_id_is_delivered_once(
 
 
 @pytest.mark.parametrize(("max_tasks", "max_bytes"), [(10, 2**20), (1_000, 10_000)])
-async def test_large_transaction_arrives_in_order_and_in_portions_between_other_writes(
+async def test_large_transaction_arrives_in_order_and_in_batches_between_other_writes(
     database, person, monkeypatch, max_tasks, max_bytes
 ):
     monkeypatch.setattr(inbox, "MAX_TASKS", max_tasks)
@@ -121,7 +121,7 @@ async def test_submit_does_not_wait_for_a_backlog_in_the_inbox(database, person,
 async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, person, monkeypatch):
     """The first task is committed behind the cursor of a pass, and the second is inserted ahead of it."""
     monkeypatch.setattr(inbox, "MAX_TASKS", 1)
-    admit, logged = InboxAdmission(Limits()), []
+    admit, logged = SqlInsertValidator(Limits()), []
     reader, log = inbox.Inbox(admit), LogConnection(database, NEWEST)
     async with person_at(database) as client, node_over(database) as idle:
         load = idle.backend.load()
@@ -131,10 +131,10 @@ async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, perso
         await person.execute(INSERT_MANY.format(database.schema), b"", 2)
         await log.open()
         while reader.may_have_tasks:
-            if portion := await reader.read(log.peek, load):
-                logged += [task[1][0][1] for task in inbox.decode_tasks(portion.segments[0])]
-                await person.execute(f"SELECT {database.schema}.take($1, $2, $3)", *portion[:3])
-                reader.advance(portion)
+            if batch := await reader.read(log.peek, load):
+                logged += [task[1][0][1] for task in inbox.decode_tasks(batch.segments[0])]
+                await person.execute(f"SELECT {database.schema}.take($1, $2, $3)", *batch[:3])
+                reader.advance(batch)
             if logged == ["t1"]:
                 await client.execute("COMMIT")
                 await insert(client, "/a", 1, id="second", schema=database.schema)
@@ -142,13 +142,13 @@ async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, perso
     assert logged == ["t1", "t2", "first", "second"]
 
 
-async def test_sweep_steps_over_rows_of_an_open_transaction_in_portions(
+async def test_sweep_steps_over_rows_of_an_open_transaction_in_batches(
     database, person, monkeypatch
 ):
     """A transaction has inserted ten rows per second for 100 s, between two rows that are committed."""
     monkeypatch.setattr(inbox, "MAX_BYTES", 1_000)  # so the table counts as large
     monkeypatch.setattr(inbox, "MAX_SCAN_MS", 0)
-    name, reader = database.schema, inbox.Inbox(InboxAdmission(Limits()))
+    name, reader = database.schema, inbox.Inbox(SqlInsertValidator(Limits()))
     now_us = await person.fetchval("SELECT (extract(epoch FROM now()) * 1e6)::bigint")
     add_rows = f"""
         INSERT INTO {name}.inbox (key, role, may_change, is_new_id, is_json, task, value)
@@ -173,9 +173,9 @@ async def test_sweep_steps_over_rows_of_an_open_transaction_in_portions(
         await client.execute(add_rows, range(1, 1_001))
         while len(keys) < 3:
             assert reader.may_have_tasks
-            if portion := await reader.read(peek, load):
-                keys += portion.keys
-                reader.advance(portion)
+            if batch := await reader.read(peek, load):
+                keys += batch.keys
+                reader.advance(batch)
     assert keys == sorted(set(keys))
     assert max(scanned) < 100 < sum(scanned)
 
@@ -271,9 +271,9 @@ async def test_append_takes_no_tasks_for_a_node_that_has_not_seen_an_import(data
         await insert(person, "/a", 1, schema=database.schema)
         await log.open()
         log._needs_marker = False
-        portion = await inbox.Inbox(InboxAdmission(Limits())).read(log.peek, node.backend.load())
-        assert portion is not None
-        await log.append(before_import, Batch([], [], 0), portion, None)
+        batch = await inbox.Inbox(SqlInsertValidator(Limits())).read(log.peek, node.backend.load())
+        assert batch is not None
+        await log.append(before_import, Batch([], [], 0), batch, None)
         log.close()
     assert await count(person, database, "inbox") == 1
 
@@ -323,10 +323,10 @@ async def test_export_refuses_to_omit_tasks_that_wait_for_capacity(database, per
 async def test_inbox_keeps_tasks_over_the_cap_of_their_prefix(database, person):
     await person.execute(INSERT_MANY.format(database.schema), b"x", 5)
     await insert(person, "/b", 1, id="other", schema=database.schema)
-    admission = InboxAdmission(Limits())
-    backend = PostgresBackend(database, admission)
-    admission.storage = StorageQuotas(backend, Limits().max_stored_bytes)
-    admission.storage.enable({"a": Cap(max_tasks=2)})
+    validator = SqlInsertValidator(Limits())
+    backend = PostgresBackend(database, validator)
+    validator.storage = StorageQuotas(backend, Limits().max_stored_bytes)
+    validator.storage.enable({"a": Cap(max_tasks=2)})
     await backend.start()
     try:
         node = Subject(PlainNode(backend))

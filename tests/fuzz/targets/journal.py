@@ -21,7 +21,7 @@ from raftq_cluster.backends.raft.storage.records import (
 )
 from tests.fuzz.source import Source, damaged
 from tests.support.virtual.disk import VirtualDisk
-from tests.support.virtual.journal_node import DIRECTORY, SEGMENT_BYTES, JournalNode
+from tests.support.virtual.wal_node import DIRECTORY, SEGMENT_BYTES, WalNode
 
 IDENTITY: Final = b"c1/n1"
 MAX_STEPS: Final = 24
@@ -31,10 +31,10 @@ REFUSED: Final = (CorruptError, UnsupportedFormatError)
 
 
 class History:
-    """A journal with all that it has ever held."""
+    """A WAL with all that it has ever held."""
 
     def __init__(self) -> None:
-        self.node = JournalNode()
+        self.node = WalNode()
         self.states: list[dict[int, tuple[int, bytes]]] = [{}]
         self.bases = [0]  # of each state: the index before its first entry
         self.dropped = 0  # entries up to this one may be gone
@@ -53,43 +53,43 @@ class History:
         self.bases.append(base)
 
     def _append(self, source: Source) -> None:
-        journal = self.node.journal
-        term = max(journal.memory.last_term, 1) + source.below(2)
-        index = journal.memory.last_index + 1
+        wal = self.node.wal
+        term = max(wal.memory.last_term, 1) + source.below(2)
+        index = wal.memory.last_index + 1
         data = (b"%d.%d." % (index, len(self.states))).ljust(source.pick(SIZES), b"x")
-        journal.append(term, data)
+        wal.append(term, data)
         self._note(self.states[-1] | {index: (term, data)}, self.bases[-1])
 
     def _truncate(self, source: Source) -> None:
-        journal = self.node.journal
-        index = journal.memory.first_index + source.below(len(journal.memory) + 1)
-        journal.truncate_from(index)
+        wal = self.node.wal
+        index = wal.memory.first_index + source.below(len(wal.memory) + 1)
+        wal.truncate_from(index)
         kept = {at: entry for at, entry in self.states[-1].items() if at < index}
         self._note(kept, self.bases[-1])
 
     def _reset(self, source: Source) -> None:
-        journal = self.node.journal
-        index = journal.memory.last_index + 1 + source.below(5)
-        journal.reset_to(index, journal.memory.last_term + 1)
+        wal = self.node.wal
+        index = wal.memory.last_index + 1 + source.below(5)
+        wal.reset_to(index, wal.memory.last_term + 1)
         self._note({}, index)
 
     def _sync(self, source: Source) -> None:
         del source
         covered = len(self.states) - 1
         self.node.sync()
-        self.synced[self.node.journal._writer.synced] = covered
+        self.synced[self.node.wal._writer.synced] = covered
 
     def _mark(self, source: Source) -> None:
         del source
-        self.node.journal.mark()
+        self.node.wal.mark()
 
     def _drop(self, source: Source) -> None:
-        journal = self.node.journal
-        index = journal.memory.first_index + source.below(len(journal.memory) + 1)
-        if index <= journal.durable_index:
-            journal.compact_before(index)
+        wal = self.node.wal
+        index = wal.memory.first_index + source.below(len(wal.memory) + 1)
+        if index <= wal.durable_index:
+            wal.compact_before(index)
             self.dropped = max(self.dropped, index - 1)
-        if (job := journal.collect()) is not None:
+        if (job := wal.collect()) is not None:
             job()
 
     def covered_by(self, disk: VirtualDisk) -> int:
@@ -133,9 +133,9 @@ def fuzz(data: bytes) -> None:
 
 
 def _check(history: History, covered: int) -> None:
-    journal = history.node.journal
-    first, last = journal.memory.first_index, journal.memory.last_index
-    held = dict(zip(range(first, last + 1), journal.memory.entries(first, last + 1), strict=True))
+    wal = history.node.wal
+    first, last = wal.memory.first_index, wal.memory.last_index
+    held = dict(zip(range(first, last + 1), wal.memory.entries(first, last + 1), strict=True))
     for number in range(covered, len(history.states)):
         state, base = history.states[number], history.bases[number]
         ends_there = last == max(state, default=base)
@@ -152,14 +152,14 @@ def _crafted(source: Source) -> None:
     for number in range(1, 2 + source.below(3)):
         disk.replace(DIRECTORY / f"{number:016d}.log", _segment(source, number))
     try:
-        node = JournalNode(disk)
+        node = WalNode(disk)
     except REFUSED:
         return
-    journal = node.journal
-    if journal.memory.last_index < 2**64 - 1:
-        journal.append(max(journal.memory.last_term, 1), b"one more")
+    wal = node.wal
+    if wal.memory.last_index < 2**64 - 1:
+        wal.append(max(wal.memory.last_term, 1), b"one more")
         node.sync()
-        with suppress(*REFUSED):  # what no journal writes may be refused a write later
+        with suppress(*REFUSED):  # what no wal writes may be refused a write later
             node.restart()
 
 

@@ -53,7 +53,7 @@ class Host:
     def identity(self) -> PeerIdentity:
         return ME
 
-    def check_admission(self, peer: PeerIdentity) -> str:
+    def check_membership(self, peer: PeerIdentity) -> str:
         return "" if peer.cluster_id == ME.cluster_id else "another cluster"
 
     def check_version(self, peer: PeerIdentity) -> str:

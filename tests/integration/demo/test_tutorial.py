@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 
 PAGE: Final = (REPOSITORY / "docs/tutorial.md").read_text("utf-8")
 FILES: Final = re.findall(r"^```python\n# (\S+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-LIKE_MACOS: Final = {"PYTHONPATH": str(REPOSITORY / "tests/platforms/macos")}
+LIKE_MACOS: Final = {"PYTHONPATH": str(REPOSITORY / "tests/e2e/platforms/macos")}
 
 
 class Reader:

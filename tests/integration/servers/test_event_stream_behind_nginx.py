@@ -3,7 +3,7 @@
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from tests.event_streams.proxies import proxy
+from tests.e2e.event_streams.proxies import proxy
 from tests.support.processes.node import NodeProcess
 
 from raftq import Client

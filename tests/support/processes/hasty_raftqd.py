@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from raftq_cluster.__main__ import main
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values.source import SpillLimits
 
 PROGRAM: Final = "tests.support.processes.hasty_raftqd"
 POISONED: Final = "POISONED"

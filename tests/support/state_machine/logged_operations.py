@@ -27,7 +27,7 @@ def logged_operations(directory: Path) -> list[Operation]:
 
 
 def _operations(store: Store) -> Iterator[Operation]:
-    journal = store.journal
+    journal = store.wal
     for index in range(journal.memory.first_index, journal.memory.last_index + 1):
         _term, command = journal.memory.entry(index)
         if command[0] == PROPOSALS:

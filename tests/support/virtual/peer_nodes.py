@@ -39,7 +39,7 @@ class Owner:
     def identity(self) -> PeerIdentity:
         return self.me
 
-    def check_admission(self, peer: PeerIdentity) -> str:
+    def check_membership(self, peer: PeerIdentity) -> str:
         return self.why_not or ("" if peer.cluster_id == self.me.cluster_id else "another cluster")
 
     def check_version(self, _peer: PeerIdentity) -> str:

@@ -25,8 +25,8 @@ from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.runners import Job
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome

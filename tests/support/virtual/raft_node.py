@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.runners import Job
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.core.operations import Operation
 from tests.support.state_machine.moves import Cut
 from tests.support.virtual.disk import Loss, PowerCut, VirtualDisk

@@ -56,8 +56,8 @@ class Follower:
         self.store = Store.open(disk, DIRECTORY, b"n2", segment_bytes=SEGMENT_BYTES)
         recovered = recover(self.store, MEMBERS[1:])
         self.applier = recovered.applier
-        for index in range(self.applier.index + 1, self.store.journal.memory.last_index + 1):
-            self.applier.apply(index, self.store.journal.memory.entry(index)[1])
+        for index in range(self.applier.index + 1, self.store.wal.memory.last_index + 1):
+            self.applier.apply(index, self.store.wal.memory.entry(index)[1])
         self.commit = self.applier.index
         self.seconds = 100.0
         self.failures: list[str] = []
@@ -82,14 +82,14 @@ class Follower:
     # --- Node -----------------------------------------------------------------------------------
 
     def holds(self, index: int, term: int) -> bool:
-        journal = self.store.journal
-        is_in_log = journal.memory.base_index <= index <= journal.memory.last_index
-        return index <= self.commit or (is_in_log and journal.memory.term_at(index) == term)
+        wal = self.store.wal
+        is_in_log = wal.memory.base_index <= index <= wal.memory.last_index
+        return index <= self.commit or (is_in_log and wal.memory.term_at(index) == term)
 
     def install(self, index: int, term: int, machine: Machine, members: tuple[Member, ...]) -> bool:
         if index <= self.commit:
             return False
-        self.store.journal.reset_to(index, term)
+        self.store.wal.reset_to(index, term)
         self.applier.replace(machine, index, members)
         self.commit = index
         return True
@@ -105,10 +105,10 @@ class Follower:
 
     def add(self, id_: str, *, term: int = 3) -> None:
         """Append an entry, put it on disk and apply it."""
-        index = self.store.journal.memory.last_index + 1
+        index = self.store.wal.memory.last_index + 1
         segment = encode_segment([put(id_, value=bytes(1_000))])
         command = proposals_command([(1, index)], encode_entry(1_000, index, [segment]))
-        self.store.journal.append(term, command)
+        self.store.wal.append(term, command)
         self.sync()
         self.applier.apply(index, command)
         self.commit = index

@@ -63,13 +63,13 @@ class StoreChecker:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        journal = store.journal
-        entries = journal.memory.entries(journal.memory.first_index, journal.memory.last_index + 1)
-        past = LogState((journal.memory.base_index, journal.memory.base_term), tuple(entries))
+        wal = store.wal
+        entries = wal.memory.entries(wal.memory.first_index, wal.memory.last_index + 1)
+        past = LogState((wal.memory.base_index, wal.memory.base_term), tuple(entries))
         self.states = [(0, past)]
         self.votes = [(0, (store.hard_state.term, store.hard_state.voted_for))]
         self.durable = 0
-        self.dropped_to = journal.memory.base_index
+        self.dropped_to = wal.memory.base_index
         self.snapshots = [_snapshot(store)]
         self.begun: tuple[int, int, tuple[bytes, ...]] | None = None
 
@@ -78,13 +78,13 @@ class StoreChecker:
         return self.states[-1][1]
 
     def append(self, term: int, data: bytes) -> None:
-        index = self.store.journal.append(term, data)
+        index = self.store.wal.append(term, data)
         past = self.past
         assert index == past.last_index + 1
         self._note(LogState(past.base, (*past.entries, (term, data))))
 
     def truncate_from(self, index: int) -> None:
-        self.store.journal.truncate_from(index)
+        self.store.wal.truncate_from(index)
         past = self.past
         self._note(LogState(past.base, past.entries[: index - past.base[0] - 1]))
 
@@ -97,7 +97,7 @@ class StoreChecker:
         plan.run()
         self.store.end_sync(plan)
         self.durable = plan.number
-        assert self.store.journal.durable_index == self.past.last_index
+        assert self.store.wal.durable_index == self.past.last_index
 
     def snapshot(self, index: int, term: int, chunks: tuple[bytes, ...]) -> None:
         self.begun = (index, term, chunks)
@@ -110,11 +110,11 @@ class StoreChecker:
 
     def compact_before(self, index: int) -> None:
         self.dropped_to = max(self.dropped_to, index - 1)
-        self.store.journal.compact_before(index)
+        self.store.wal.compact_before(index)
 
     def install(self, index: int, term: int, chunks: tuple[bytes, ...]) -> None:
         self.snapshot(index, term, chunks)
-        self.store.journal.reset_to(index, term)
+        self.store.wal.reset_to(index, term)
         self._note(LogState((index, term)))
 
     def _note(self, past: LogState) -> None:
@@ -130,18 +130,18 @@ class StoreChecker:
         place = snapshot[:2] if snapshot else None
         states = [past.continuing(place) for past in _since(self.states, self.durable)]
         assert any(self._is(store, past) for past in states)
-        assert store.journal.durable_index == store.journal.memory.last_index
+        assert store.wal.durable_index == store.wal.memory.last_index
 
     def _is(self, store: Store, past: LogState) -> bool:
-        journal = store.journal
-        base, last = journal.memory.base_index, journal.memory.last_index
+        wal = store.wal
+        base, last = wal.memory.base_index, wal.memory.last_index
         if last != past.last_index or not past.base[0] <= base <= max(
             self.dropped_to, past.base[0]
         ):
             return False
-        entries = tuple(journal.memory.entries(base + 1, last + 1))
+        entries = tuple(wal.memory.entries(base + 1, last + 1))
         return (
-            journal.memory.base_term == past.term_at(base)
+            wal.memory.base_term == past.term_at(base)
             and entries == past.entries[base - past.base[0] :]
         )
 
@@ -186,7 +186,7 @@ class Workload:
         self.term = max(
             checker.store.hard_state.term, checker.past.term_at(checker.past.last_index)
         )
-        self.settled = checker.store.journal.memory.base_index  # may not be truncated
+        self.settled = checker.store.wal.memory.base_index  # may not be truncated
         if checker.snapshots[-1]:
             self.settled = max(self.settled, checker.snapshots[-1][0])
         self.serial = 0
@@ -209,7 +209,7 @@ class Workload:
         self.checker.sync()
 
     def flush(self) -> None:
-        self.checker.store.journal.flush()
+        self.checker.store.wal.flush()
 
     def truncate(self) -> None:
         last = self.checker.past.last_index
@@ -238,12 +238,12 @@ class Workload:
         self.settled = index
 
     def collect(self) -> None:
-        job = self.checker.store.journal.collect()
+        job = self.checker.store.wal.collect()
         if job:
             job()
 
     def mark(self) -> None:
-        self.checker.store.journal.mark()
+        self.checker.store.wal.mark()
 
 
 def live(disk: VirtualDisk, seed: int, steps: int) -> StoreChecker | None:

@@ -14,7 +14,7 @@ from tests.checkers.tasks import (
     versions,
 )
 from tests.checkers.violations import violations
-from tests.clients.values import value_of
+from tests.workloads.values import value_of
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Modified, Settled, TaskRow

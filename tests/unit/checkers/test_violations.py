@@ -7,9 +7,9 @@ import pytest
 from tests.checkers.history import DONE, REFUSED, UNKNOWN, Call, History
 from tests.checkers.linearizability import FOREVER_NS
 from tests.checkers.violations import violations
-from tests.clients.speaking import Refusal
-from tests.clients.text import Numbered
-from tests.clients.values import is_whole, tag_of, value_of
+from tests.workloads.speaking import Refusal
+from tests.workloads.text import Numbered
+from tests.workloads.values import is_whole, tag_of, value_of
 
 from raftq_cluster.core.operations import MODIFY, Delete, Modify
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow

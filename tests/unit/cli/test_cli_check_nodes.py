@@ -6,7 +6,7 @@ import pytest
 from tests.support.client.raftq_command import NOW_MS, Opened, Ran, cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.cli.verbs import check as check_verb
+from raftq.cli.subcommands import check as check_verb
 from raftq.errors import ConnectionLost, UntrustedCertificate
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.diagnosis import Problem

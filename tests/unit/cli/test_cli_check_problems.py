@@ -6,7 +6,7 @@ import pytest
 from tests.support.client.raftq_command import Opened, invoke
 
 import raftq
-from raftq.cli.verbs import check
+from raftq.cli.subcommands import check
 from raftq.testing import InMemoryApp
 
 HOSTS = ("ada", "bob", "cyd", "dan", "eve", "fay")

@@ -9,10 +9,10 @@ import pytest
 from tests.support.client.raftq_command import NOW_MS, cluster, invoke, queue, task
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.cli.verbs import check as check_verb
-from raftq.cli.verbs import move_prefix, verify
-from raftq.cli.verbs import top as top_verb
-from raftq.cli.verbs.tail import KINDS
+from raftq.cli.subcommands import check as check_verb
+from raftq.cli.subcommands import move_prefix, verify
+from raftq.cli.subcommands import top as top_verb
+from raftq.cli.subcommands.tail import KINDS
 from raftq.errors import ConnectionLost, CursorExpired, Unavailable
 from raftq.wire.diagnosis import Problem, Worker
 from raftq.wire.events import Event, EventsReply, Kind, Percentiles, QueueDurations, TaskEventsReply

@@ -8,8 +8,8 @@ from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App
 from raftq.cli.main import root
-from raftq.cli.verbs.perfectqueue import worker_args
-from raftq.cli.verbs.work import command as work
+from raftq.cli.subcommands.perfectqueue import worker_args
+from raftq.cli.subcommands.work import command as work
 from raftq.testing import ManualClock, MemoryQueue
 
 CONFIG = """

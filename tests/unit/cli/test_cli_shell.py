@@ -12,12 +12,12 @@ from tests.support.client.recording_client import RecordingClient
 from tests.support.processes.node import child_environment
 
 from raftq import errors
-from raftq.cli.commands import VERBS
+from raftq.cli.commands import SUBCOMMANDS
 from raftq.cli.invocation import open_client
 from raftq.errors import ConnectionLost
 from raftq.wire.documents import FailedPart
 
-ALL_VERBS = [name for section in VERBS.values() for name in section]
+ALL_SUBCOMMANDS = [name for section in SUBCOMMANDS.values() for name in section]
 # Each costs more to import than all of --help may take, or drags in what does.
 HEAVY = ("asyncio", "aiohttp", "msgspec", "rich", "ssl", "http.client", "importlib.metadata")
 # Shows the help of all verbs, and after each of them says which modules there are.
@@ -36,11 +36,11 @@ for words in [[], *([verb] for verb in sys.argv[1:])]:
 @pytest.mark.slow
 def test_help_imports_no_heavy_modules():
     run = subprocess.run(
-        [sys.executable, "-c", ALL_HELP, *ALL_VERBS],
+        [sys.executable, "-c", ALL_HELP, *ALL_SUBCOMMANDS],
         env=child_environment(), capture_output=True, text=True, check=True, timeout=60,
     )  # fmt: skip
     lines = [line.split() for line in run.stderr.splitlines()]
-    assert [verb for verb, *_ in lines] == ["raftq", *ALL_VERBS]
+    assert [verb for verb, *_ in lines] == ["raftq", *ALL_SUBCOMMANDS]
     assert [(verb, name) for verb, *modules in lines for name in HEAVY if name in modules] == []
 
 
@@ -63,7 +63,7 @@ def test_cli_escapes_characters_terminal_cannot_encode():
     assert b"\\u2026" in ran.stdout
 
 
-@pytest.mark.parametrize("verb", ALL_VERBS)
+@pytest.mark.parametrize("verb", ALL_SUBCOMMANDS)
 def test_help_of_every_command_starts_with_examples(verb):
     ran = invoke(RecordingClient(), verb, "--help")
     assert ran.code == 0
@@ -84,7 +84,7 @@ def test_cancel_help_explains_when_sync_function_stops():
 
 def test_help_lists_every_command_with_summary():
     out = invoke(RecordingClient(), "--help").out
-    for section in VERBS.values():
+    for section in SUBCOMMANDS.values():
         for name, entry in section.items():
             assert any(
                 line.split()[:1] == [name] and entry.summary[:20] in line

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from tests.support.client.raftq_command import invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.cli.verbs.token import _append
+from raftq.cli.subcommands.token import _append
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.core import permissions
 

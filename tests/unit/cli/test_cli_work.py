@@ -19,8 +19,8 @@ import raftq
 from raftq.cli.exec_handler import MAX_ERR_BYTES, Executor, stdin_of
 from raftq.cli.invocation import open_client
 from raftq.cli.sample_mail_handler import send
+from raftq.cli.subcommands.work import _collect_garbage_less_often
 from raftq.cli.user_code import load_apps, load_function
-from raftq.cli.verbs.work import _collect_garbage_less_often
 from raftq.supervisor import orphan_guard
 from raftq.testing import MemoryQueue
 from raftq.worker import Reject, RetryError

@@ -235,7 +235,7 @@ def _disturb(random: Random, table: TaskTable, _step: int) -> op.Operation:
     tasks: list[Task] = [table.machine.tasks[id_] for id_ in sorted(table.machine.tasks)]
     if not tasks:
         return op.Tick()
-    task = random.choice([task for task in tasks if task.traits.after] or tasks)
+    task = random.choice([task for task in tasks if task.shared.after] or tasks)
     queue, ms = random.choice([None, *QUEUES]), random.choice([0, 500, task.at])
     change = op.Change(task.id, task.version, queue, random.choice(ARRIVALS), ms)
     target = op.Target(task.id, task.version)

@@ -49,11 +49,11 @@ def test_kind_survives_changes(client: Client, kind: str, fields: dict[str, Any]
     assert change(client, "a", cancel="no").kind == kind
 
 
-def test_plain_jobs_share_their_traits() -> None:
+def test_plain_jobs_share_their_fields() -> None:
     table = TaskTable()
     for id_ in "ab":
         table.insert("/q", id_, kind=field_types.JOB)
-    assert table.machine.tasks["a"].traits is table.machine.tasks["b"].traits
+    assert table.machine.tasks["a"].shared is table.machine.tasks["b"].shared
 
 
 def test_reason_code_lasts_as_long_as_its_error(client: Client) -> None:
@@ -125,7 +125,7 @@ def test_function_has_a_history_unless_its_record_turns_it_off(record: bytes, ma
     table.insert("/app/f", "a")
     end = modify(deletes=[target(table.claim_one("/app/f"))])
     machine = table.machine
-    assert len(machine.apply(machine.index + 1, table.now_ms, 0, [[end]]).marks) == marks
+    assert len(machine.apply(machine.index + 1, table.now_ms, 0, [[end]]).history) == marks
 
 
 def test_state_of_a_pending_task_says_what_it_waits_for(client: Client) -> None:

@@ -420,7 +420,7 @@ def test_prefix_records_refuses_to_separate_a_task_from_its_key():
         next(prefix_records(table.machine, "ns"))
 
 
-def test_drop_deletes_in_portions_and_unblocks_nothing(monkeypatch):
+def test_drop_deletes_in_batches_and_unblocks_nothing(monkeypatch):
     monkeypatch.setattr(prefix_moves, "MAX_DROPPED", 1)
     table = DocTable()
     table.insert("/ns/a", "x")

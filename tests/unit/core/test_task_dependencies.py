@@ -286,7 +286,7 @@ def test_unblocking_is_deterministic_across_restore(
     while table.machine.is_behind():
         table.pass_ms(0)
     for task in table.machine.tasks.values():
-        assert all(table.machine.tasks[id_].seq < task.seq for id_ in task.traits.after or ())
+        assert all(table.machine.tasks[id_].seq < task.seq for id_ in task.shared.after or ())
 
 
 def _anything(random: Random, table: Table, names: "count[int]") -> Any:

@@ -338,7 +338,7 @@ def test_nack_of_cancelled_task_ends_it() -> None:
     assert table.task(held.id).queue == DONE
 
 
-def test_failure_marks_dependents_in_portions_that_survive_a_restore(monkeypatch):
+def test_failure_marks_dependents_in_batches_that_survive_a_restore(monkeypatch):
     monkeypatch.setattr(Machine, "max_ended_links", 1)
     machine, needs_success = Machine(), OptionalFields(after_needs="success")
 

@@ -14,8 +14,8 @@ from tests.support.state_machine.task_table import (
     target,
 )
 
-from raftq_cluster.backends.raft.values import references
 from raftq_cluster.backends.state_export import export_records
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.checks import check_export, check_segment, check_snapshot
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
@@ -124,7 +124,7 @@ def test_append_makes_a_workflow_and_keeps_the_version() -> None:
     before = table.task("t")
     table.pass_ms(5)
     assert table.do(append("t", [b"1"])) == Modified()
-    assert table.task("t") == before._replace(kind=WORKFLOW, optional=OptionalFields(admitted=True))
+    assert table.task("t") == before._replace(kind=WORKFLOW, optional=OptionalFields(started=True))
     page = table.ask(Logs("t", journal=0)).journal
     assert records_of(page) == [LogRecord(ENTRY, table.now_ms, b"1")]
 

@@ -177,7 +177,7 @@ def test_workflow_keeps_its_place_when_its_lease_expires(is_renewal):
     assert taken(table) == []
 
 
-def test_workflow_that_is_moved_with_its_lease_is_admitted_in_the_new_queue():
+def test_workflow_that_is_moved_with_its_lease_is_started_in_the_new_queue():
     table = table_of("second", max_running=1)
     row = table.started("first", "/b")
     sleep(table, table.change(row, queue="/a"))

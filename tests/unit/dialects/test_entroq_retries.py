@@ -16,7 +16,7 @@ from raftq_cluster.dialects.entroq import retries
 from raftq_cluster.dialects.entroq.handlers import METHODS, Call
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Quotas, Reservation
+from raftq_cluster.service.quotas.tenants import Quotas, Reservation
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import STOPPING, Service
 

@@ -7,7 +7,7 @@ from raftq.errors import ConnectionLost, OutcomeUnknown
 from raftq.transport.failed_attempts import FailedAttempts
 from raftq.wire.history import DeleteRequest
 from raftq_cluster.history import search
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 
 pytestmark = pytest.mark.asyncio
 
@@ -38,7 +38,7 @@ async def test_delete_history_by_id_removes_attempts_from_before_a_move() -> Non
         await moved(shards, "news", "mail")
         await client.delete(*await client.claim("/news"))
 
-        def count_rows() -> Program[int]:
+        def count_rows() -> SqlGenerator[int]:
             ((count,),) = yield "SELECT count(*) FROM raftq.history", ()
             return int(count)
 

@@ -15,7 +15,7 @@ from raftq.wire.history import DeleteRequest
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.history import purging, store
 from raftq_cluster.history.coverage import Span
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.deletions import Deletions
 from raftq_cluster.history.purging import Purging
 from raftq_cluster.history.rows import Row
@@ -37,7 +37,7 @@ async def test_purge_overwrites_copies_that_secure_delete_leaves(tmp_path: Path)
     ]
     erased = chance.sample(numbers, 3_000)
 
-    def erase() -> Program[None]:
+    def erase() -> SqlGenerator[None]:
         for position in erased:
             yield "DELETE FROM raftq.history WHERE position = ?", [position]
 

@@ -18,7 +18,7 @@ from raftq_cluster.core.permissions import ALL
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.history import deletions, eviction, search, sqlite, store
 from raftq_cluster.history.coverage import Span
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import FINISHED, RETRIED, Row
 from raftq_cluster.history.sqlite import SqliteDatabase
@@ -50,11 +50,11 @@ class Node:
         await self.database.write(store.add(store.Batch(Span(0, len(rows), 0, NOW_MS), numbered)))
 
     async def count(self) -> int:
-        def program() -> Program[int]:
+        def generator() -> SqlGenerator[int]:
             ((count,),) = yield "SELECT count(*) FROM raftq.history", ()
             return int(count)
 
-        return await self.database.read(program())
+        return await self.database.read(generator())
 
 
 def row(queue: str, id_: str, days: int = 1, outcome: int = FINISHED, **fields: Any) -> Row:
@@ -93,11 +93,11 @@ async def test_search_waits_only_for_deletions_of_what_it_may_read(
     database = node.service._history._database
     write, may_end = database.write, asyncio.Event()
 
-    async def held_once(program: Any) -> Any:
-        if program.__name__ == "continue_deletion":
+    async def held_once(generator: Any) -> Any:
+        if generator.__name__ == "continue_deletion":
             monkeypatch.undo()
             await may_end.wait()
-        return await write(program)
+        return await write(generator)
 
     monkeypatch.setattr(database, "write", held_once)
     blog, shop = node.view("blog"), node.view("shop")
@@ -147,8 +147,8 @@ async def test_text_is_compared_in_full_but_only_its_ends_in_sql() -> None:
 async def test_find_examines_few_large_rows() -> None:
     node = Node()
     await node.add(*[row("/blog/a", f"{number}", value=LARGE) for number in range(5)])
-    program = search.find(search.filter_of(SearchRequest(text="absent")), None, 9)
-    assert await node.database.read(program) == ([], (NOW_MS, 4))
+    generator = search.find(search.filter_of(SearchRequest(text="absent")), None, 9)
+    assert await node.database.read(generator) == ([], (NOW_MS, 4))
 
 
 @pytest.mark.parametrize("job", ["expiry", "eviction", "deletion"])
@@ -157,20 +157,20 @@ async def test_transaction_deletes_few_large_rows(job: str) -> None:
     attempt = row("/blog/a", "a", outcome=RETRIED, error=LARGE)
     await node.add(*[attempt] * 5, row("/blog/a", "a", value='"ada"'))
     deletion = store.Deletion("d", NOW_MS, NOW_MS + DAY_MS, DeleteRequest(text="ada"))
-    programs: dict[str, Any] = {
+    generators: dict[str, Any] = {
         "expiry": lambda: store.delete_expired_rows(NOW_MS + DAY_MS),
         "eviction": eviction.evict,
         "deletion": lambda: store.continue_deletion(deletion, None),
     }
     left = []
     for _ in range(3):
-        await node.database.write(programs[job]())
+        await node.database.write(generators[job]())
         left.append(await node.count())
     assert left == [4, 2, 0]
 
 
 async def test_read_is_interrupted_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    def count_to(last: int) -> Program[None]:
+    def count_to(last: int) -> SqlGenerator[None]:
         numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?)"
         yield f"{numbers} SELECT count(*) FROM n", [last]
 

@@ -205,7 +205,7 @@ def test_log_records_of_job_have_its_id_function_and_attempt(
 
     @app.job(attempts=2)
     def flaky() -> None:
-        log.warning("working", extra={"job_id": "the program's own"})
+        log.warning("working", extra={"job_id": "the generator's own"})
         raise OSError
 
     with InMemoryApp(app) as jobs:

@@ -7,17 +7,17 @@ import pytest
 
 from raftq.wire.history import SearchRequest
 from raftq_cluster.history import search
-from raftq_cluster.history.database import Program
+from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.sqlite import SqliteDatabase
 
 
-def plans_of(program: Program[Any]) -> Program[list[str]]:
-    """Return the query plan of each statement that a program runs on empty tables."""
+def plans_of(generator: SqlGenerator[Any]) -> SqlGenerator[list[str]]:
+    """Return the query plan of each statement that a generator runs on empty tables."""
     plans: list[str] = []
     rows: Any = None
     while True:
         try:
-            sql, parameters = program.send(rows)
+            sql, parameters = generator.send(rows)
         except StopIteration:
             return plans
         plans += [step[3] for step in (yield f"EXPLAIN QUERY PLAN {sql}", parameters)]
@@ -37,8 +37,8 @@ def plans_of(program: Program[Any]) -> Program[list[str]]:
     ],
 )
 async def test_records_walks_one_index_without_sorting(filters: dict[str, Any], index: str) -> None:
-    program = search.records(SearchRequest(**filters), ["/shop/*", "/other"], now_ms=0)
-    plans = await SqliteDatabase().read(plans_of(program))
+    generator = search.records(SearchRequest(**filters), ["/shop/*", "/other"], now_ms=0)
+    plans = await SqliteDatabase().read(plans_of(generator))
     plans = [
         it
         for it in plans

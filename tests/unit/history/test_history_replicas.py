@@ -11,16 +11,16 @@ import pytest
 from msgspec import Raw, json
 from tests.support.state_machine.task_logs import appends
 
-from raftq.wire import workflows
 from raftq.wire.codes import CODES
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DeleteRequest, SearchReply, SearchRequest, StatsRequest
+from raftq.wire.journal.entries import Entry, Signal
 from raftq_cluster.backends.api import BackendError, Status
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.stored_value import Stored
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.history import coverage, recorder, store
 from raftq_cluster.history.deletions import Space
@@ -28,21 +28,21 @@ from raftq_cluster.history.keeper import History
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Quotas
+from raftq_cluster.service.quotas.tenants import Quotas
 from raftq_cluster.service.refusals import Refusal
 
-pytestmark = pytest.mark.asyncio
+pytestmark = pytest.event.asyncio
 SPACE = Space(Limits().max_stored_bytes, with_caps=lambda modify: modify)
 
 
 class Log(MemoryBackend):
-    """One state machine that stands for those of all nodes. It keeps its marks, so that a node can replay them."""
+    """One state machine that stands for those of all nodes. It keeps its events, so that a node can replay them."""
 
     def __init__(self, cluster_id: str = "c") -> None:
         self.cluster_id = cluster_id
         self.time_ms = 1_700_000_000_000
         super().__init__(lambda: self.time_ms)
-        self.entries: list[tuple[int, int, Sequence[Mark]]] = []
+        self.entries: list[tuple[int, int, Sequence[HistoryEvent]]] = []
         self.followers: list[History] = []
         self.on_events(self)
         self.submit([SettingsRow("*", history_ms=10**9).operation("me")], lambda *_: None)
@@ -56,10 +56,10 @@ class Log(MemoryBackend):
 
     def logged(self, ids: Any) -> None: ...
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        self.entries.append((index, now_ms, marks))
+    def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
+        self.entries.append((index, now_ms, events))
         for history in self.followers:
-            history.marked(index, now_ms, marks)
+            history.record_history(index, now_ms, events)
 
     async def retain(self, ms: int) -> None:
         await submitted(self.submit, [SettingsRow("*", history_ms=ms).operation("me")])
@@ -101,7 +101,7 @@ class Replica:
         self.history = History(self.log, self.database)
         self.view = HistoryView(self.history, self.log, Quotas(Limits()), SPACE)
         for entry in self.log.entries:
-            self.history.marked(*entry)
+            self.history.record_history(*entry)
         self.log.followers.append(self.history)
 
     def serve_peers(self, name: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None: ...
@@ -199,8 +199,8 @@ async def test_marked_loads_no_more_values_from_disk_than_buffer_holds(
 ) -> None:
     log = Log()
     await log.end("x")
-    ((index, now_ms, (mark,)),) = log.entries
-    large = mark._replace(before=mark.before._replace(value=Stored.at(1, 0, 0, 2**20)))
+    ((index, now_ms, (event,)),) = log.entries
+    large = event._replace(before=event.before._replace(value=Stored.at(1, 0, 0, 2**20)))
     loaded: list[Any] = []
 
     async def load_values(rows: Sequence[Any]) -> list[None]:
@@ -209,7 +209,7 @@ async def test_marked_loads_no_more_values_from_disk_than_buffer_holds(
 
     monkeypatch.setattr(log, "load_values", load_values)
     node = Replica(log)
-    node.history.marked(index, now_ms, [large] * 100)
+    node.history.record_history(index, now_ms, [large] * 100)
     assert len((await node.page()).records) == 100
     assert 0 < len(loaded) * 2**20 <= recorder.MAX_BUFFER_BYTES
 
@@ -258,7 +258,7 @@ async def test_delete_leaves_no_trace_of_records_in_file(tmp_path: Path) -> None
     assert (b"born 1815" in stored, b"born 1900" in stored) == (False, True)
 
 
-async def test_write_keeps_marks_while_database_is_unusable(tmp_path: Path) -> None:
+async def test_write_keeps_events_while_database_is_unusable(tmp_path: Path) -> None:
     (tmp_path / "folder").touch()  # so the folder cannot be created
     log = Log()
     node = Replica(log, tmp_path / "folder" / "history")
@@ -275,27 +275,27 @@ async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
 ) -> None:
     log = Log()
     await log.end("on disk", "in memory", "damaged")
-    ((index, now_ms, marks),) = log.entries
-    spilled = [it._replace(before=it.before._replace(value=Stored(9))) for it in marks]
+    ((index, now_ms, events),) = log.entries
+    spilled = [it._replace(before=it.before._replace(value=Stored(9))) for it in events]
 
     async def load_values(rows: Sequence[Any]) -> list[Any]:
         assert rows == [spilled[0].before, spilled[2].before]
-        return [marks[0].before, None]
+        return [events[0].before, None]
 
     monkeypatch.setattr(log, "load_values", load_values)
     node = Replica(log)
-    node.history.marked(index, now_ms, [spilled[0], marks[1], spilled[2]])
+    node.history.record_history(index, now_ms, [spilled[0], events[1], spilled[2]])
     found = [(bytes(it.value or b""), it.truncated) for it in (await node.page()).records]
     assert found == [(b"", ["value"]), (b'"in memory"', []), (b'"on disk"', [])]
 
 
-@pytest.mark.parametrize("intact", [3, 1])
+@pytest.event.parametrize("intact", [3, 1])
 async def test_marked_loads_a_journal_from_disk_up_to_a_damaged_chunk(
     monkeypatch: pytest.MonkeyPatch, intact: int
 ) -> None:
     log = Log()
-    signals = [workflows.Signal(name=name, value=Raw(json.encode("x" * 5_000))) for name in "abc"]
-    entries = [json.encode(workflows.Entry(1, [signal])) for signal in signals]
+    signals = [Signal(name=name, value=Raw(json.encode("x" * 5_000))) for name in "abc"]
+    entries = [json.encode(Entry(1, [signal])) for signal in signals]
     more = op.More(appends=appends("t", *entries, claims=0))
     insert = op.Modify(op.MODIFY, (), "me", [op.Insert("q", "t")], more=more)
     await submitted(log.submit, [insert])
@@ -334,11 +334,11 @@ async def test_damaged_file_is_replaced_and_filled_from_peer(tmp_path: Path) -> 
     await node.history.stop()
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.event.parametrize("seed", range(25))
 async def test_replicas_show_every_record_or_a_gap_and_never_a_deleted_one(  # noqa: C901 - a branch for each action
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "PORTION_ROWS", 2)
+    monkeypatch.setattr(store, "BATCH_ROWS", 2)
     chance, log = Random(seed), Log()
     witness, *nodes = (Replica(log) for _ in range(4))
     offline: list[Replica] = []
@@ -418,7 +418,7 @@ async def test_repair_fills_quiet_prefix_from_peer_that_has_evicted_another() ->
     assert await new.page() == await peer.page()
 
 
-@pytest.mark.parametrize(
+@pytest.event.parametrize(
     ("queue", "gaps"),
     [
         ("/billing/*", []),

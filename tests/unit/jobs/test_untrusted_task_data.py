@@ -18,7 +18,7 @@ import raftq
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.serialization.stored_errors import load_error, name_of
 from raftq.testing import InMemoryApp
-from raftq.wire.workflows import StoredError
+from raftq.wire.journal.entries import StoredError
 from raftq.worker.error_text import format_error
 
 BERLIN = ZoneInfo("Europe/Berlin")

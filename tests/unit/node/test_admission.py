@@ -24,8 +24,8 @@ from raftq_cluster.servers.http.admission import bearer_token
 from raftq_cluster.servers.http.context import Dialect, Route
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
+from raftq_cluster.service.quotas.slow_requests import MAX_THREADS, ThreadScheduler
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.slow_requests import MAX_THREADS, ThreadScheduler
 
 DIALECT_ROUTES: Final = [
     route._replace(path=f"{route.path}?{route.parameter}=") if route.parameter else route

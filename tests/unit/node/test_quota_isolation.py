@@ -25,7 +25,7 @@ import raftq_cluster
 from raftq.testing.clock import settle
 from raftq_cluster.core.tables import docs, idempotency
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Quotas
+from raftq_cluster.service.quotas.tenants import Quotas
 
 pytestmark = pytest.mark.asyncio
 

@@ -57,7 +57,7 @@ def write_log(tmp_path, *log, other_peer=None):
     store.hard_state.set(1, None)
     for index, operations in enumerate(log, 1):
         entry = encode_entry(NOW_MS + index, index, [encode_segment(operations)])
-        store.journal.append(1, proposals_command([(1, index)], entry))
+        store.wal.append(1, proposals_command([(1, index)], entry))
     store.close()
     data_dir.close()
 

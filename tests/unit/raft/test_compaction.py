@@ -55,20 +55,20 @@ class Log:
             in_thread=run_soon,
             needed_from=lambda: self.needed,
         )
-        journal = self.store.journal
-        for index in range(self.applier.index + 1, journal.memory.last_index + 1):
-            self.applier.apply(index, journal.memory.entry(index)[1])
+        wal = self.store.wal
+        for index in range(self.applier.index + 1, wal.memory.last_index + 1):
+            self.applier.apply(index, wal.memory.entry(index)[1])
 
     def add(self, value_bytes=1_000):
-        index = self.store.journal.memory.last_index + 1
+        index = self.store.wal.memory.last_index + 1
         self.do(put(f"t{index}", value=bytes(value_bytes)))
 
     def do(self, *operations):
-        index = self.store.journal.memory.last_index + 1
+        index = self.store.wal.memory.last_index + 1
         command = proposals_command(
             [(1, index)], encode_entry(1_000, index, [encode_segment(operations)])
         )
-        self.store.journal.append(1, command)
+        self.store.wal.append(1, command)
         self.sync()
         self.applier.apply(index, command)
 
@@ -114,7 +114,7 @@ async def test_snapshot_threshold_ignores_covered_entries_after_restart():
     await Log(disk, segment_bytes=64 << 10).snapshot()
     disk.kill()
     log = Log(disk)
-    assert log.store.journal.memory.first_index == 1  # the segment still holds them
+    assert log.store.wal.memory.first_index == 1  # the segment still holds them
     await log.snapshot()
     assert log.applier.index >= 20
 
@@ -289,14 +289,14 @@ async def test_snapshot_starts_on_tick_of_idle_node():
 async def test_compaction_keeps_newest_entries():
     log = Log(VirtualDisk())
     await log.snapshot()
-    journal = log.store.journal
-    assert (journal.memory.first_index, journal.memory.last_index) == (6, 10)
+    wal = log.store.wal
+    assert (wal.memory.first_index, wal.memory.last_index) == (6, 10)
 
 
 async def test_compaction_keeps_fewer_large_entries():
     log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_kept=2_500))
     await log.snapshot()
-    assert len(log.store.journal.memory) == 2
+    assert len(log.store.wal.memory) == 2
 
 
 @pytest.mark.parametrize(
@@ -313,7 +313,7 @@ async def test_compaction_keeps_bounded_tail_for_lagging_peer(needed, bytes_lagg
     log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_lagging=bytes_lagging, lagging_ratio=0))
     log.needed = needed
     await log.snapshot()
-    assert (log.store.journal.memory.first_index, log.store.journal.memory.last_index) == (
+    assert (log.store.wal.memory.first_index, log.store.wal.memory.last_index) == (
         first,
         10,
     )
@@ -325,10 +325,10 @@ async def test_compaction_keeps_log_of_the_states_size_until_it_is_unneeded(reas
     log.needed = 1
     await log.snapshot()
     log.upkeep.tick(sys.maxsize)
-    assert log.store.journal.memory.first_index == 1
+    assert log.store.wal.memory.first_index == 1
     log.needed = 11 if reason == "caught up" else 1
     log.upkeep.tick(sys.maxsize if reason == "caught up" else 0)
-    assert log.store.journal.memory.first_index == 11
+    assert log.store.wal.memory.first_index == 11
 
 
 async def test_compaction_deletes_segments_while_snapshots_follow_each_other():
@@ -350,7 +350,7 @@ async def test_compaction_does_not_scan_each_entry(monkeypatch):
     look = MemoryLog.entry
     monkeypatch.setattr(MemoryLog, "entry", lambda *args: asked.append(args[1]) or look(*args))
     await log.snapshot()
-    assert log.store.journal.memory.first_index == 1
+    assert log.store.wal.memory.first_index == 1
     assert asked == []
 
 
@@ -371,7 +371,7 @@ async def test_snapshot_starts_early_on_nearly_full_disk():
     assert not await early(Log(VirtualDisk(), bounds=EARLY), 6, 1 << 20)
     log = Log(VirtualDisk(), bounds=EARLY)
     assert await early(log, 6, 20_000)
-    assert log.store.journal.memory.first_index == 2
+    assert log.store.wal.memory.first_index == 2
 
 
 async def test_exhausted_disk_frees_a_segment_however_large_the_snapshot_is():
@@ -384,14 +384,14 @@ async def test_exhausted_disk_frees_a_segment_however_large_the_snapshot_is():
     for _ in range(3):
         await early(log, 0, 200_000)
     assert log.snapshots()[0].startswith(f"{log.applier.index:020d}")
-    assert log.store.journal.oldest_segment_end() is None
+    assert log.store.wal.oldest_segment_end() is None
 
 
 async def test_nearly_full_disk_keeps_little_log_for_a_lagging_follower():
     log = Log(VirtualDisk(), bounds=EARLY._replace(entries_kept=0, bytes_kept=0))
     log.needed = 1
     assert await early(log, 6, 20_000)
-    assert log.store.journal.memory.data_bytes <= EARLY.min_disk_free_bytes // 4
+    assert log.store.wal.memory.data_bytes <= EARLY.min_disk_free_bytes // 4
 
 
 async def test_early_snapshot_requires_space_for_itself():

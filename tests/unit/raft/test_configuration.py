@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.consensus.configuration import (
     UpdateAddress,
 )
 from raftq_cluster.backends.raft.log_entries import BANNED, MAX_MEMBERS, Member
-from raftq_cluster.backends.raft.membership.admission import (
+from raftq_cluster.backends.raft.membership.peer_check import (
     check_peer,
     known_peers,
     replaced_data_message,

@@ -19,8 +19,8 @@ from tests.unit.raft.test_values_on_disk import running, settle, snapshot
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.raft.salvage import salvage
 from raftq_cluster.backends.raft.snapshots.outgoing import OutgoingSnapshot
-from raftq_cluster.backends.raft.values import references
 from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.backends.values import references
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.log_records import ENTRY_BYTES, JOURNAL, records_of
 from raftq_cluster.core.queries import Logs

@@ -174,7 +174,7 @@ async def test_long_absent_follower_catches_up_by_snapshot():
     for number in range(400):
         await cluster.do(cluster.leader(), put(f"{number}", value=b"x" * 100))
     leader = cluster.running(cluster.leader())
-    await cluster.until(lambda: leader._files.store.journal.memory.base_index > 50)
+    await cluster.until(lambda: leader._files.store.wal.memory.base_index > 50)
     await cluster.start(away)
     await cluster.until(lambda: cluster.backends[away].status().index >= 400)
     assert len(await cluster.digests()) == 1
@@ -198,7 +198,7 @@ async def test_briefly_absent_follower_catches_up_without_snapshot():
     await cluster.start(away)
     await cluster.until(lambda: cluster.backends[away].status().index >= 400)
     assert leader._sender.sent == 0
-    assert leader._files.store.journal.memory.base_index < 50
+    assert leader._files.store.wal.memory.base_index < 50
     assert len(await cluster.digests()) == 1
     await cluster.close()
     assert not any(cluster.fatal.values())
@@ -374,11 +374,11 @@ async def test_nodes_with_different_lists_do_not_form_cluster():
     await asyncio.wait(starting)
 
 
-async def test_check_admission_rejects_node_of_other_cluster(three):
+async def test_check_membership_rejects_node_of_other_cluster(three):
     outsider = RaftCluster()
     await outsider.start("n1")
     own = outsider.running("n1")
-    why = three.running("n1")._check_admission(own._peer_handler.me)
+    why = three.running("n1")._check_membership(own._peer_handler.me)
     assert "belongs to cluster" in why
     await outsider.close()
 

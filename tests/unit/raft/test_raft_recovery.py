@@ -51,8 +51,8 @@ def test_recover_initializes_new_directory_as_single_node_cluster(store):
 
 def test_recover_uses_member_list_as_soon_as_it_is_logged(store):
     recover(store, ME)
-    store.journal.append(1, bytes((CONFIG,)) + encode_members(BOTH))
-    store.journal.append(1, b"\x01")
+    store.wal.append(1, bytes((CONFIG,)) + encode_members(BOTH))
+    store.wal.append(1, b"\x01")
     recovered = recover(store, ME)
     assert (recovered.members, recovered.applier.members) == (BOTH, ME)
 
@@ -90,7 +90,7 @@ async def test_member_starts_not_ready_when_peers_are_silent(monkeypatch):
     identity = DataDir.open(node.disk, DIRECTORY).identity
     node.disk.kill()
     store = Store.open(node.disk, DIRECTORY, identity.seed)
-    store.journal.append(9, bytes((CONFIG,)) + encode_members(BOTH))
+    store.wal.append(9, bytes((CONFIG,)) + encode_members(BOTH))
     store.close()
     after = await node.next_incarnation().start()
     assert not after.backend.status().ready

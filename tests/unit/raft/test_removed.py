@@ -3,8 +3,8 @@
 import pytest
 
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
-from raftq_cluster.backends.raft.membership.admission import is_removed
 from raftq_cluster.backends.raft.membership.join_messages import FormedNode
+from raftq_cluster.backends.raft.membership.peer_check import is_removed
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 
 

@@ -138,7 +138,7 @@ async def test_receiver_keeps_log_tail_if_log_has_snapshot_entry(disk):
         follower.add(f"{number}")
     follower.commit = 1
     assert follower.give(RAW, 0, 100, index=3, snapshot_term=3) == SIZE
-    assert follower.store.journal.memory.last_index == 4
+    assert follower.store.wal.memory.last_index == 4
 
 
 async def test_receiver_skips_install_overtaken_by_log(disk):

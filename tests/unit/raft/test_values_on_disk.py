@@ -20,8 +20,8 @@ from raftq_cluster.backends.api import DAMAGED, SAME, BackendError
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.storage import value_files
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
-from raftq_cluster.backends.raft.values import loading, references
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values import loading, references
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import TaskRow

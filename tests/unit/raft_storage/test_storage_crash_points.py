@@ -69,10 +69,10 @@ def write_one_more(disk: VirtualDisk) -> None:
     """A recovered node works: what it writes next is there after one more crash."""
     disk.kill()
     store = open_store(disk)
-    index = store.journal.append(99, b"one more")
+    index = store.wal.append(99, b"one more")
     sync(store)
     disk.cut_power(Loss.EVERYTHING)
-    assert open_store(disk).journal.memory.entry(index) == (99, b"one more")
+    assert open_store(disk).wal.memory.entry(index) == (99, b"one more")
 
 
 @pytest.mark.slow

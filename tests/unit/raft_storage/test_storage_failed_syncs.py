@@ -9,7 +9,6 @@ from contextlib import suppress
 
 import pytest
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
-from tests.support.virtual.journal_node import JournalNode
 from tests.support.virtual.storage_checker import (
     StoreChecker,
     Workload,
@@ -17,13 +16,14 @@ from tests.support.virtual.storage_checker import (
     open_store,
     sync,
 )
+from tests.support.virtual.wal_node import WalNode
 
-from raftq_cluster.backends.raft.storage import journal
+from raftq_cluster.backends.raft.storage import wal
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
-from raftq_cluster.backends.raft.storage.journal_recovery import ByteRange
 from raftq_cluster.backends.raft.storage.records import MARK_BYTES
 from raftq_cluster.backends.raft.storage.segments import LogDirectory
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.wal_recovery import ByteRange
 
 STEPS = 60
 VOTE_BYTES = 8192  # both copies
@@ -93,7 +93,7 @@ def only_synced_again(directory: LogDirectory, stretch: ByteRange) -> None:
 def test_failed_sync_scenario_catches_mutant_that_only_resyncs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal, "_rewrite", only_synced_again)
+    monkeypatch.setattr(wal, "_rewrite", only_synced_again)
     with pytest.raises(AssertionError):
         fail_at_every_sync(1, "sync_data")
 
@@ -110,7 +110,7 @@ def test_vote_read_at_restart_survives_earlier_failed_syncs(times: int) -> None:
     for seed in range(10):
         disk = VirtualDisk(seed)
         store = open_store(disk)
-        store.journal.append(1, b"entry")
+        store.wal.append(1, b"entry")
         sync(store)
         store.hard_state.set(2, "n2")
         failed(disk, store)
@@ -124,7 +124,7 @@ def test_vote_read_at_restart_survives_earlier_failed_syncs(times: int) -> None:
 
 
 def test_recovery_rewrites_only_records_after_last_sync_mark() -> None:
-    node = JournalNode()
+    node = WalNode()
     node.append(b"synced" * 100)
     node.sync()
     node.append(b"marked" * 100)
@@ -137,7 +137,7 @@ def test_recovery_rewrites_only_records_after_last_sync_mark() -> None:
 def test_recovery_rewrites_nothing_after_clean_close() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
-    store.journal.append(1, b"entry" * 100)
+    store.wal.append(1, b"entry" * 100)
     store.close()
     before = disk.seen["bytes written"]
     open_store(disk)

@@ -28,11 +28,11 @@ class StoreMachine(RuleBasedStateMachine):
 
     def begin_life(self) -> None:
         self.store = open_store(self.disk)
-        self.journal = self.store.journal
+        self.wal = self.store.wal
         self.checker = StoreChecker(self.store)
         self.plan: SyncPlan | None = None
-        self.numbers = [0] * len(self.journal.memory)  # of the entries behind the base
-        self.base = self.journal.memory.base_index
+        self.numbers = [0] * len(self.wal.memory)  # of the entries behind the base
+        self.base = self.wal.memory.base_index
 
     def note(self, entries: int) -> None:
         """The log has so many entries behind ``base`` now; new ones carry the last number."""
@@ -56,10 +56,10 @@ class StoreMachine(RuleBasedStateMachine):
             assert self.store.last_number == before
         self.disk.capacity_bytes = None
 
-    @precondition(lambda self: self.journal.memory.last_index > self.settled)
+    @precondition(lambda self: self.wal.memory.last_index > self.settled)
     @rule(choice=st.data())
     def truncate(self, choice: Any) -> None:
-        index = choice.draw(st.integers(self.settled + 1, self.journal.memory.last_index))
+        index = choice.draw(st.integers(self.settled + 1, self.wal.memory.last_index))
         self.checker.truncate_from(index)
         self.term += 1
         self.note(index - 1 - self.base)
@@ -69,12 +69,12 @@ class StoreMachine(RuleBasedStateMachine):
         self.term += grows
         self.checker.vote(max(self.term, self.store.hard_state.term), voted_for)
 
-    @precondition(lambda self: self.journal.memory.last_index > self.settled)
+    @precondition(lambda self: self.wal.memory.last_index > self.settled)
     @rule(choice=st.data(), data=DATA)
     def compact(self, choice: Any, data: bytes) -> None:
         """The snapshot is on disk, whether its entries are or not: other nodes may have committed them."""
-        index = choice.draw(st.integers(self.settled + 1, self.journal.memory.last_index))
-        self.checker.snapshot(index, self.journal.memory.term_at(index), (data or b"-", b"end"))
+        index = choice.draw(st.integers(self.settled + 1, self.wal.memory.last_index))
+        self.checker.snapshot(index, self.wal.memory.term_at(index), (data or b"-", b"end"))
         self.settled = index
         self.checker.compact_before(index + 1)
         del self.numbers[: index - self.base]
@@ -83,17 +83,17 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(ahead=st.integers(1, 5))
     def install(self, ahead: int) -> None:
         self.term += 1
-        self.settled = self.base = self.journal.memory.last_index + ahead
+        self.settled = self.base = self.wal.memory.last_index + ahead
         self.checker.install(self.settled, self.term, (b"installed",))
         self.numbers.clear()
 
     @rule()
     def mark(self) -> None:
-        self.journal.mark()
+        self.wal.mark()
 
     @rule()
     def collect(self) -> None:
-        job = self.journal.collect()
+        job = self.wal.collect()
         if job:
             job()
 
@@ -101,7 +101,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        self.journal.flush()
+        self.wal.flush()
 
     @precondition(lambda self: self.plan is None)
     @rule(is_full=st.booleans())
@@ -111,7 +111,7 @@ class StoreMachine(RuleBasedStateMachine):
         try:
             self.plan = self.store.begin_sync()
         except StorageFullError:
-            self.journal.flush()
+            self.wal.flush()
         self.disk.faults.clear()
 
     @precondition(lambda self: self.plan is not None)
@@ -154,18 +154,18 @@ class StoreMachine(RuleBasedStateMachine):
     @invariant()
     def the_log_is_the_list(self) -> None:
         past = self.checker.past
-        skipped = self.journal.memory.base_index - past.base[0]
-        entries = self.journal.memory.entries(
-            self.journal.memory.first_index, self.journal.memory.last_index + 1
+        skipped = self.wal.memory.base_index - past.base[0]
+        entries = self.wal.memory.entries(
+            self.wal.memory.first_index, self.wal.memory.last_index + 1
         )
         assert tuple(entries) == past.entries[skipped:]
-        assert self.journal.memory.base_term == past.term_at(self.journal.memory.base_index)
-        assert self.journal.memory.data_bytes == sum(len(data) for _, data in entries)
+        assert self.wal.memory.base_term == past.term_at(self.wal.memory.base_index)
+        assert self.wal.memory.data_bytes == sum(len(data) for _, data in entries)
 
     @invariant()
     def exactly_what_a_sync_has_covered_is_durable(self) -> None:
         covered = [number <= self.checker.durable for number in self.numbers]
-        assert self.journal.durable_index == self.base + (
+        assert self.wal.durable_index == self.base + (
             covered.index(False) if False in covered else len(covered)
         )
 

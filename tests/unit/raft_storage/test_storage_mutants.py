@@ -8,11 +8,11 @@ import pytest
 from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.storage_checker import StoreChecker, crash_and_check, live
 
-from raftq_cluster.backends.raft.storage import journal, journal_recovery, snapshots, store
+from raftq_cluster.backends.raft.storage import snapshots, store, wal, wal_recovery
 from raftq_cluster.backends.raft.storage.errors import StorageError
-from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.store import SyncPlan
+from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
 
 STEPS = 60
 
@@ -32,10 +32,10 @@ def the_tail_is_not_cut(place: Any, end: Any, segment_bytes: int) -> Any:
     file = place.files.open(place.path(end.segment))
     file.sync()
     file.allocate(segment_bytes)
-    return journal.ActiveSegment(file, end, max(segment_bytes, end.offset))
+    return wal.ActiveSegment(file, end, max(segment_bytes, end.offset))
 
 
-def segments_are_removed_before_that_is_durable(self: Journal) -> Callable[[], None] | None:
+def segments_are_removed_before_that_is_durable(self: WriteAheadLog) -> Callable[[], None] | None:
     self._writer.durable_floor = self._writer.floor
     return real_collect(self)
 
@@ -59,15 +59,15 @@ def a_snapshot_has_its_name_before_it_is_synced(self: SnapshotWriter) -> None:
     real_finish(self)
 
 
-real_collect = Journal.collect
+real_collect = WriteAheadLog.collect
 real_finish = SnapshotWriter.finish
 
 BUGS = [
     (store.SyncPlan, "run", directories_are_not_synced),
     (store.SyncPlan, "run", only_the_newest_segment_is_synced),
-    (journal, "_reopen", the_tail_is_not_cut),
-    (journal.Journal, "collect", segments_are_removed_before_that_is_durable),
-    (journal_recovery, "_consecutive_segments", a_gap_between_segments_is_not_seen),
+    (wal, "_reopen", the_tail_is_not_cut),
+    (wal.WriteAheadLog, "collect", segments_are_removed_before_that_is_durable),
+    (wal_recovery, "_consecutive_segments", a_gap_between_segments_is_not_seen),
     (snapshots.SnapshotWriter, "finish", a_snapshot_has_its_name_before_it_is_synced),
 ]
 

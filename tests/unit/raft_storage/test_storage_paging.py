@@ -6,8 +6,8 @@ import pytest
 from tests.support.virtual.disk import VirtualDisk
 
 from raftq_cluster.backends.raft.storage.errors import CorruptError
-from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.wal import PagingLimits
 
 LIMITS = PagingLimits(min_entry_bytes=100, applied_bytes=2_000, unapplied_bytes=5_000)
 
@@ -29,70 +29,70 @@ def sync(store: Store) -> None:
 def filled(disk: VirtualDisk) -> Store:
     store = opened(disk)
     for index in range(1, 11):
-        store.journal.append(1, data_of(index))
+        store.wal.append(1, data_of(index))
     return store
 
 
 def in_memory(store: Store) -> list[int]:
-    log = store.journal.memory
+    log = store.wal.memory
     return [index for index in range(log.first_index, log.last_index + 1) if log.request(index)]
 
 
-def test_journal_keeps_unsynced_entries_in_memory() -> None:
+def test_wal_keeps_unsynced_entries_in_memory() -> None:
     store = filled(VirtualDisk())
-    store.journal.note_applied(10)
+    store.wal.note_applied(10)
     assert len(in_memory(store)) == 10
     sync(store)
     assert in_memory(store) == [9, 10]
 
 
-def test_journal_pages_out_unapplied_entries_except_the_next() -> None:
+def test_wal_pages_out_unapplied_entries_except_the_next() -> None:
     store = filled(VirtualDisk())
     sync(store)
-    store.journal.note_applied(0)
+    store.wal.note_applied(0)
     assert in_memory(store) == [1, 7, 8, 9, 10]
 
 
-def test_journal_reads_entries_back_after_restart() -> None:
+def test_wal_reads_entries_back_after_restart() -> None:
     disk = VirtualDisk()
     filled(disk).close()
     store = opened(disk)
-    journal, missed = store.journal, list[int]()
+    wal, missed = store.wal, list[int]()
     assert in_memory(store) == []
-    journal.memory.on_miss = missed.append
-    assert (journal.memory.entries(2, 9), missed) == ([], [2])
-    run = journal.memory.paged_run(2)
-    journal.page_in(run, journal.read_paged(run))
-    assert journal.memory.entries(2, 9) == [(1, data_of(2)), (1, data_of(3))]  # one segment
-    assert [journal.read(index) for index in range(1, 11)] == list(map(data_of, range(1, 11)))
+    wal.memory.on_miss = missed.append
+    assert (wal.memory.entries(2, 9), missed) == ([], [2])
+    run = wal.memory.paged_run(2)
+    wal.page_in(run, wal.read_paged(run))
+    assert wal.memory.entries(2, 9) == [(1, data_of(2)), (1, data_of(3))]  # one segment
+    assert [wal.read(index) for index in range(1, 11)] == list(map(data_of, range(1, 11)))
 
 
 def test_page_in_ignores_entry_that_was_replaced_during_the_read() -> None:
     disk = VirtualDisk()
     filled(disk).close()
-    journal = opened(disk).journal
-    run = journal.memory.paged_run(10)
-    bodies = journal.read_paged(run)
-    journal.truncate_from(10)
-    journal.append(2, data_of(10, term=2))
-    journal.page_in(run, bodies)
-    assert journal.read(10) == data_of(10, term=2)
+    wal = opened(disk).wal
+    run = wal.memory.paged_run(10)
+    bodies = wal.read_paged(run)
+    wal.truncate_from(10)
+    wal.append(2, data_of(10, term=2))
+    wal.page_in(run, bodies)
+    assert wal.read(10) == data_of(10, term=2)
 
 
-def test_journal_forgets_location_of_truncated_entry() -> None:
+def test_wal_forgets_location_of_truncated_entry() -> None:
     store = filled(VirtualDisk())
-    store.journal.truncate_from(3)
+    store.wal.truncate_from(3)
     for index in range(3, 11):
-        store.journal.append(2, data_of(index, term=2))
+        store.wal.append(2, data_of(index, term=2))
     sync(store)
-    store.journal.note_applied(10)
-    assert store.journal.read(3) == data_of(3, term=2)
+    store.wal.note_applied(10)
+    assert store.wal.read(3) == data_of(3, term=2)
 
 
 def test_read_detects_entry_that_was_damaged_after_the_start() -> None:
     disk = VirtualDisk()
     filled(disk).close()
-    journal = opened(disk).journal
+    wal = opened(disk).wal
     disk.flip(next(path for path in disk.paths() if path.suffix == ".log"), 8 * 500)
     with pytest.raises(CorruptError, match="entry 1 is damaged"):
-        journal.read(1)
+        wal.read(1)

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from tests.support.virtual.disk import Fault, VirtualDisk
 
-from raftq_cluster.backends.raft.storage.journal import Journal
-from raftq_cluster.backends.raft.storage.journal_salvage import salvage_log
 from raftq_cluster.backends.raft.storage.records import RECORD_HEADER_BYTES
 from raftq_cluster.backends.raft.storage.segments import LogDirectory
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotInfo
+from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
+from raftq_cluster.backends.raft.storage.wal_salvage import salvage_log
 
 NO_SNAPSHOT = SnapshotInfo(0, 0)
 
@@ -23,20 +23,20 @@ class Log:
         self.disk, self._entry_bytes = VirtualDisk(), entry_bytes
         self.disk.make_directory(Path("/journal"))
         self.directory = LogDirectory(self.disk, Path("/journal"), b"c1/n1")
-        self.journal = Journal.open(
+        self.wal = WriteAheadLog.open(
             self.directory, count(1).__next__, may_create=True, segment_bytes=4096
         )
         self.append(*terms)
 
     def append(self, *terms: int) -> None:
         for term in terms:
-            name = b"<%d/%d>" % (self.journal.memory.last_index + 1, term)
-            self.journal.append(term, name.ljust(self._entry_bytes, b"."))
+            name = b"<%d/%d>" % (self.wal.memory.last_index + 1, term)
+            self.wal.append(term, name.ljust(self._entry_bytes, b"."))
             self.sync()
 
     def sync(self) -> None:
-        self.journal.begin_sync()
-        self.journal.end_sync(1 << 60)
+        self.wal.begin_sync()
+        self.wal.end_sync(1 << 60)
 
     def salvaged(self, snapshot: SnapshotInfo = NO_SNAPSHOT) -> list[list[bytes]]:
         parts = salvage_log(self.directory, snapshot)
@@ -72,7 +72,7 @@ def test_salvage_log_continues_after_a_lost_segment(fault: str) -> None:
 
 def test_salvage_log_never_continues_entries_that_a_lost_record_has_replaced() -> None:
     log = Log(1, 1)
-    log.journal.truncate_from(2)
+    log.wal.truncate_from(2)
     log.append(2, 2)
     assert log.salvaged() == [[b"<1/1>", b"<2/2>", b"<3/2>"], []]
     path = log.directory.path(1)
@@ -85,6 +85,6 @@ def test_salvage_log_never_continues_entries_that_a_lost_record_has_replaced() -
 def test_salvage_log_ignores_a_log_that_a_snapshot_has_replaced() -> None:
     log, snapshot = Log(1, 1, 1), SnapshotInfo(2, 2)
     assert log.salvaged(snapshot) == [[], []]
-    log.journal.reset_to(2, 2)
+    log.wal.reset_to(2, 2)
     log.append(2)
     assert log.salvaged(snapshot) == [[b"<3/2>"], []]

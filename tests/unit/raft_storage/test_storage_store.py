@@ -14,7 +14,7 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFullError,
 )
 
-JOURNAL = DIRECTORY / "journal"
+WAL = DIRECTORY / "journal"
 SNAPSHOTS = DIRECTORY / "snapshots"
 VOTES = DIRECTORY / "votes"
 
@@ -25,11 +25,11 @@ def disk_with(*entries: bytes, snapshot: int = 0, term: int = 1, drop: int = 0) 
     store = open_store(disk)
     store.hard_state.set(term, "n1")
     for data in entries:
-        store.journal.append(term, data)
+        store.wal.append(term, data)
     sync(store)
     if snapshot:
         store.snapshots.begin(snapshot, term, b"").finish()
-    store.journal.compact_before(drop)
+    store.wal.compact_before(drop)
     sync(store)
     disk.cut_power(Loss.EVERYTHING)
     return disk
@@ -37,7 +37,7 @@ def disk_with(*entries: bytes, snapshot: int = 0, term: int = 1, drop: int = 0) 
 
 def test_new_store_is_empty_and_clean() -> None:
     store = open_store(VirtualDisk())
-    assert (store.hard_state.term, store.journal.memory.last_index, store.snapshots.latest()) == (
+    assert (store.hard_state.term, store.wal.memory.last_index, store.snapshots.latest()) == (
         0,
         0,
         None,
@@ -49,13 +49,13 @@ def test_sync_covers_votes_and_log() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     vote = store.hard_state.set(1, "n1")
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     assert (vote, store.last_number, store.dirty) == (1, 2, True)
     sync(store)
     assert (store.durable_number, store.dirty) == (2, False)
     disk.cut_power(Loss.EVERYTHING)
     store = open_store(disk)
-    assert (store.hard_state.term, store.hard_state.voted_for, store.journal.memory.last_index) == (
+    assert (store.hard_state.term, store.hard_state.voted_for, store.wal.memory.last_index) == (
         1,
         "n1",
         1,
@@ -73,14 +73,14 @@ def test_vote_alone_makes_store_dirty() -> None:
 def test_begin_sync_orders_vote_file_before_log() -> None:
     store = open_store(VirtualDisk())
     store.hard_state.set(1, "n1")
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     assert next(file.path.name for file in store.begin_sync().files) == VOTES.name
 
 
 def test_sync_does_not_cover_writes_made_during_it() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     plan = store.begin_sync()
     vote = store.hard_state.set(2, "n2")
     plan.run()
@@ -94,7 +94,7 @@ def test_sync_keeps_vote_when_log_hits_full_disk() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.hard_state.set(1, "n1")
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     disk.faults.append(Fault("write", errno.ENOSPC, name="journal"))
     with pytest.raises(StorageFullError):
         store.begin_sync()
@@ -102,7 +102,7 @@ def test_sync_keeps_vote_when_log_hits_full_disk() -> None:
     sync(store)
     disk.cut_power(Loss.EVERYTHING)
     store = open_store(disk)
-    assert (store.hard_state.term, store.hard_state.voted_for, store.journal.memory.last_index) == (
+    assert (store.hard_state.term, store.hard_state.voted_for, store.wal.memory.last_index) == (
         2,
         "n2",
         1,
@@ -123,7 +123,7 @@ def test_open_rejects_log_without_vote_file(snapshot: int) -> None:
 
 def test_open_rejects_snapshot_without_vote_file() -> None:
     disk = disk_with(b"a", snapshot=1)
-    for path in (VOTES, *(path for path in disk.paths() if path.parent == JOURNAL)):
+    for path in (VOTES, *(path for path in disk.paths() if path.parent == WAL)):
         disk.remove(path)
     with pytest.raises(CorruptError, match="the term and vote are gone"):
         open_store(disk)
@@ -132,7 +132,7 @@ def test_open_rejects_snapshot_without_vote_file() -> None:
 def test_open_repeatedly_rejects_vote_file_without_log() -> None:
     disk = disk_with(b"a")
     for path in disk.paths():
-        if path.parent == JOURNAL:
+        if path.parent == WAL:
             disk.remove(path)
     for _ in range(2):
         with pytest.raises(CorruptError, match="the log is gone"):
@@ -161,7 +161,7 @@ def test_open_rejects_corrupt_snapshot() -> None:
 
 def test_open_keeps_log_tail_after_matching_snapshot_entry() -> None:
     store = open_store(disk_with(b"a", b"b", b"c", snapshot=2))
-    assert (store.journal.memory.last_index, store.journal.memory.entry(3)) == (3, (1, b"c"))
+    assert (store.wal.memory.last_index, store.wal.memory.entry(3)) == (3, (1, b"c"))
 
 
 @pytest.mark.parametrize("held", [0, 1, 3])
@@ -173,11 +173,11 @@ def test_open_resets_log_ending_before_snapshot(held: int) -> None:
     for _ in range(2):
         store = open_store(disk)
         assert (
-            store.journal.memory.base_index,
-            store.journal.memory.base_term,
-            len(store.journal.memory),
+            store.wal.memory.base_index,
+            store.wal.memory.base_term,
+            len(store.wal.memory),
         ) == (5, 9, 0)
-        assert (store.journal.durable_index, store.dirty) == (5, False)
+        assert (store.wal.durable_index, store.dirty) == (5, False)
         disk.cut_power(Loss.EVERYTHING)
 
 
@@ -188,9 +188,9 @@ def test_open_resets_log_conflicting_with_snapshot() -> None:
     disk.cut_power(Loss.EVERYTHING)
     store = open_store(disk)
     assert (
-        store.journal.memory.base_index,
-        store.journal.memory.base_term,
-        len(store.journal.memory),
+        store.wal.memory.base_index,
+        store.wal.memory.base_term,
+        len(store.wal.memory),
     ) == (2, 9, 0)
 
 
@@ -209,21 +209,21 @@ def test_open_removes_older_snapshots() -> None:
 def test_close_syncs_and_writes_mark() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     store.hard_state.set(1, "n1")
     store.close()
     assert disk.opened == []
     disk.cut_power(Loss.EVERYTHING)
     store = open_store(disk)
-    assert (store.journal.memory.last_index, store.hard_state.term) == (1, 1)
-    store.journal.mark()
+    assert (store.wal.memory.last_index, store.hard_state.term) == (1, 1)
+    store.wal.mark()
     assert not store.dirty
 
 
 def test_close_releases_files_despite_io_error() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     disk.faults.append(Fault("sync_data", errno.EIO))
     store.close()
     assert disk.opened == []
@@ -232,7 +232,7 @@ def test_close_releases_files_despite_io_error() -> None:
 def test_close_of_failed_store_writes_nothing() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
-    store.journal.append(1, b"a")
+    store.wal.append(1, b"a")
     store.fail(StorageFailedError(Path("x"), "failed"))
     before = disk.calls
     store.close()
@@ -246,13 +246,13 @@ def content(disk: VirtualDisk) -> object:
     store = open_store(disk)
     reader = store.snapshots.latest()
     chunks = list(reader.chunks()) if reader else []
-    journal = store.journal
-    entries = journal.memory.entries(journal.memory.first_index, journal.memory.last_index + 1)
+    wal = store.wal
+    entries = wal.memory.entries(wal.memory.first_index, wal.memory.last_index + 1)
     disk.kill()
     return (
         store.hard_state.term,
         store.hard_state.voted_for,
-        journal.memory.base_index,
+        wal.memory.base_index,
         entries,
         chunks,
     )
@@ -263,10 +263,10 @@ def closed_disk() -> VirtualDisk:
     store = open_store(disk)
     store.hard_state.set(3, "n1")
     for n in range(12):
-        store.journal.append(3, bytes([97 + n]) * (100 * n))
+        store.wal.append(3, bytes([97 + n]) * (100 * n))
         sync(store)
-    store.journal.truncate_from(11)
-    store.journal.append(4, b"end")
+    store.wal.truncate_from(11)
+    store.wal.append(4, b"end")
     writer = store.snapshots.begin(5, 3, b"members")
     writer.write(b"state" * 50)
     writer.finish()

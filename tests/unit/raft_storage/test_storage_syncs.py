@@ -210,7 +210,5 @@ async def test_store_on_real_disk_syncs_through_thread_runner(tmp_path: Path) ->
     runner.close()
     store.close()
     again = Store.open(DiskFiles(), tmp_path, b"c1/n1")
-    assert [data for _, data in again.journal.memory.entries(1, 101)] == [
-        b"%d" % n for n in range(100)
-    ]
+    assert [data for _, data in again.wal.memory.entries(1, 101)] == [b"%d" % n for n in range(100)]
     again.close()

@@ -115,7 +115,7 @@ async def test_problems_are_critical_while_disks_refuse_tasks() -> None:
 
 
 async def test_problems_report_idempotency_keys_at_their_limit(monkeypatch) -> None:
-    monkeypatch.setattr("raftq_cluster.service.storage_quotas.MIN_KEY_BYTES", 0)
+    monkeypatch.setattr("raftq_cluster.service.quotas.storage.MIN_KEY_BYTES", 0)
     service = Service(Cluster(), Limits(max_stored_bytes=400))
     await service.run([modify(inserts=[op.Insert("a", "a")])._replace(header=header("k"))])
     await service.run([modify(deletes=[op.Target("a", 0)])])

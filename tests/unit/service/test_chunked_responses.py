@@ -14,7 +14,7 @@ from raftq_cluster.service.protocol.long_replies import (
     convert_rows,
     encoded,
 )
-from raftq_cluster.service.quotas import Quotas, Reservation
+from raftq_cluster.service.quotas.tenants import Quotas, Reservation
 
 
 def reply(tasks: int, value: bytes = b"1") -> TasksReply:

@@ -17,7 +17,7 @@ from raftq_cluster.service.events import rates, reader_scheduler, view, window
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Quotas
+from raftq_cluster.service.quotas.tenants import Quotas
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio

@@ -17,8 +17,9 @@ from raftq.jobs import job_state
 from raftq.jobs.scheduling.deploy_sync import FUNCTIONS_SUFFIX
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.jobs.serialization.header import ZONES, Header
-from raftq.wire import workflows
 from raftq.wire.formats import MalformedError, decode
+from raftq.wire.journal import entries
+from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.api import InboxTask
@@ -29,10 +30,10 @@ from raftq_cluster.core.permissions import CHANGE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.access.worker_data import WORKER_FIELDS
-from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.sql_inserts import SqlInsertValidator
 from raftq_cluster.service.verbs import VERBS, call
 
 QUEUE: Final = "/shop/order"
@@ -92,10 +93,10 @@ async def ask(service: Any, request: dict[str, Any] | str, verb: str = "modify")
 def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
     fields = {
         value
-        for module in (job_state, workflows)
+        for module in (job_state, entries)
         for name, value in vars(module).items()
         if name.isupper() and isinstance(value, str) and value.isidentifier()
-    } - {workflows.ASYNCIO_TIMEOUT}  # a value in a journal
+    } - {ASYNCIO_TIMEOUT}  # a value in a journal
     typed = set(Header.__struct_fields__) - set(job_state.TRACE_CONTEXT)
     assert fields <= typed == OF_ENQUEUER | WORKER_FIELDS
 
@@ -122,7 +123,7 @@ def test_sql_insert_cannot_forge_what_workers_write(task: dict[str, Any]) -> Non
         fields=json.dumps({"queue": task["queue"], "id": "t"}),
         value=json.dumps(task.get("value")).encode(),
     )
-    admit = InboxAdmission(Limits()).admit
+    admit = SqlInsertValidator(Limits()).admit
     assert "needs the permission change" in admit(row)
     assert not isinstance(admit(row._replace(may_change=True)), str)
 

@@ -19,8 +19,9 @@ from msgspec import Raw, json
 from tests.support.in_process.node import ManualClock, running
 from tests.support.in_process.services import ask
 
-from raftq.wire import formats, workflows
-from raftq.wire.workflow_api import WorkflowsRequest
+from raftq.wire import formats
+from raftq.wire.journal.entries import UNREADABLE
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
 
@@ -175,7 +176,7 @@ async def test_journal_readers_leave_long_journal_to_a_thread() -> None:
 
 
 async def test_timeline_is_truncated_at_its_budget_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq_cluster.service.protocol.timelines.MAX_ROWS", 3)
+    monkeypatch.setattr("raftq_cluster.service.workflows.timelines.MAX_ROWS", 3)
     events = [["signal", "a", 1], ["crashed", 1]] * 5
     commands = [*[STEP] * 3, ["job", "/j", 0, "", "", 0, 1], ["timer", "", 9, "signal b"]]
     first = START | {"out": commands, "waiting": [["b"]]}
@@ -188,7 +189,7 @@ async def test_timeline_is_truncated_at_its_budget_of_rows(monkeypatch: pytest.M
 async def test_timeline_omits_only_values_beyond_its_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.service.protocol.timelines.MAX_VALUE_BYTES", 100)
+    monkeypatch.setattr("raftq_cluster.service.workflows.timelines.MAX_VALUE_BYTES", 100)
     values = ["x" * 60, "y" * 60, True]
     report = await report_of([{"t": 1, "in": [["signal", "a", it] for it in values]}])
     assert [it.value for it in report.signals] == ["x" * 60, "<omitted>", True]
@@ -203,9 +204,9 @@ async def test_unreadable_value_spoils_only_itself() -> None:
         (report,) = (await READERS["timeline"](node.service)).workflows
         (record,) = (await READERS["history"](node.service)).records
         assert (await READERS["signal"](node.service)).state == "consumed"
-    assert [it.value for it in report.signals] == [workflows.UNREADABLE, None]
-    assert (report.steps[0].result, report.truncated) == (workflows.UNREADABLE, False)
-    assert report.arguments == {"bad": workflows.UNREADABLE, "good": 1}
+    assert [it.value for it in report.signals] == [UNREADABLE, None]
+    assert (report.steps[0].result, report.truncated) == (UNREADABLE, False)
+    assert report.arguments == {"bad": UNREADABLE, "good": 1}
     assert (len(record.steps), [it.name for it in record.signals]) == (1, ["comment", "a"])
 
 
@@ -244,7 +245,7 @@ async def test_post_refuses_value_that_no_workflow_can_decode() -> None:
 async def test_timeline_reads_only_the_beginning_of_an_overlong_journal(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(f"raftq_cluster.service.workflows.{limit}", 5)
+    monkeypatch.setattr(f"raftq_cluster.service.workflows.actions.{limit}", 5)
     report = await report_of([START | {"worker": "w" * 100_000}] * 9)
     assert (0 < len(report.steps) < 9, report.truncated) == (True, True)
 

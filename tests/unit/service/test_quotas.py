@@ -11,9 +11,9 @@ from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.queries import Queues, Time
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.long_replies import CHUNK_BYTES, encoded
-from raftq_cluster.service.quotas import HALF, MAX_SLOW_READS, NO_TOKEN, Quota, Reservation
+from raftq_cluster.service.quotas.slow_requests import MAX_IN_PROGRESS, FairScheduler
+from raftq_cluster.service.quotas.tenants import HALF, MAX_SLOW_READS, NO_TOKEN, Quota, Reservation
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.slow_requests import MAX_IN_PROGRESS, FairScheduler
 
 
 def limit(total: int = 80, fraction: tuple[int, int] = (7, 8)) -> Quota:

@@ -79,7 +79,7 @@ class Replicated(HeldBackend):
 
 
 async def test_keys_above_memory_limit_reject_inserts(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.service.storage_quotas.MIN_KEY_BYTES", 0)
+    monkeypatch.setattr("raftq_cluster.service.quotas.storage.MIN_KEY_BYTES", 0)
     service = Service(HeldBackend(), Limits(max_stored_bytes=TASK_BYTES + 100))
     await service.run([insert("a")._replace(header=header("k"))])
     _, (outcome,) = await service.run([insert("b")])

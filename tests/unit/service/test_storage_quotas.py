@@ -17,10 +17,10 @@ from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
-from raftq_cluster.service import storage_quotas
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Quota
+from raftq_cluster.service.quotas import storage
+from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
@@ -112,7 +112,7 @@ async def test_share_counts_operations_in_flight(tmp_path: Path) -> None:
 async def test_share_applies_to_idempotency_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage_quotas, "MIN_KEY_BYTES", 0)
+    monkeypatch.setattr(storage, "MIN_KEY_BYTES", 0)
     async with teams(tmp_path, limits=Limits(max_stored_bytes=50_000)) as team:
         deletes = [{"id": "missing", "version": 1}]  # a refusal is stored under its key too
         for number in range(200):
@@ -232,7 +232,7 @@ async def test_node_warns_after_refusal_without_naming_the_prefix(
         (warning,) = team.shop.cluster().warnings
         assert "storage quota" in warning
         assert "blog" not in warning
-        later_ms = team.node.backend.now_ms() + storage_quotas.WARNING_MS
+        later_ms = team.node.backend.now_ms() + storage.WARNING_MS
         monkeypatch.setattr(team.node.backend, "now_ms", lambda: later_ms)
         assert team.shop.cluster().warnings == ()
 
@@ -318,7 +318,7 @@ async def test_problems_name_only_the_large_queues_that_a_token_may_read(tmp_pat
 async def test_cap_applies_to_changes_of_tasks_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, token: str, max_caps_sent: int
 ) -> None:
-    monkeypatch.setattr(storage_quotas, "MAX_CAPS_SENT", max_caps_sent)
+    monkeypatch.setattr(storage, "MAX_CAPS_SENT", max_caps_sent)
     with stored_in(RAFT):
         async with teams(tmp_path, "max_stored_bytes = 50_000", Limits()) as team:
             service, ids = getattr(team, token), list(map(str, range(30)))
@@ -335,7 +335,7 @@ async def test_cap_applies_to_changes_of_tasks_in_flight(
 async def test_cap_applies_to_task_whose_move_from_another_prefix_is_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_caps_sent: int, code: str
 ) -> None:
-    monkeypatch.setattr(storage_quotas, "MAX_CAPS_SENT", max_caps_sent)
+    monkeypatch.setattr(storage, "MAX_CAPS_SENT", max_caps_sent)
     with stored_in(RAFT):
         async with teams(tmp_path, "max_stored_bytes = 1_000", Limits()) as team:
             await insert(team.wildcard, "/books/a", "", id="a")

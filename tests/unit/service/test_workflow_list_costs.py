@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from tests.support.state_machine.task_table import change, claim, modify
 
-from raftq.wire.workflow_api import WorkflowsRequest
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW
-from raftq_cluster.service import workflow_list
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.workflows import listing
 
 pytestmark = pytest.mark.asyncio
 
@@ -37,7 +37,7 @@ async def add_waiting(service: Service, numbers: range, one_in: int) -> None:
 
 async def calls_for(service: Service, request: WorkflowsRequest) -> tuple[int, int]:
     """Return the length of a page, and the number of calls that its own task makes in the node's code."""
-    await workflow_list.page(service, request, "json")  # the first one opens the history
+    await listing.page(service, request, "json")  # the first one opens the history
     calls: list[str] = []
     own = asyncio.current_task()
 
@@ -47,7 +47,7 @@ async def calls_for(service: Service, request: WorkflowsRequest) -> tuple[int, i
 
     sys.setprofile(count)
     try:
-        _, page = await workflow_list.page(service, request, "json")
+        _, page = await listing.page(service, request, "json")
     finally:
         sys.setprofile(None)
     return len(page.workflows), len(calls)

@@ -12,8 +12,8 @@ from tests.support.in_process.text_node import HeldBackend, serving
 from raftq_cluster.servers import connection_limits
 from raftq_cluster.servers.text import batch_pacer
 from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts
-from raftq_cluster.service import quotas, slow_requests
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import slow_requests, tenants
 
 pytestmark = pytest.mark.asyncio
 AUTHED = b"1 authed\n"
@@ -78,7 +78,7 @@ async def test_unauthenticated_limit_evicts_oldest_connection(
 async def test_receiving_bytes_are_limited_separately_when_unauthenticated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quotas, "MAX_UNAUTHENTICATED_BYTES", COUNTED_BYTES)
+    monkeypatch.setattr(tenants, "MAX_UNAUTHENTICATED_BYTES", COUNTED_BYTES)
     tokens = Tokens(tmp_path, caller=["all:*"])
     body = b"x" * (3 * COUNTED_BYTES)
     async with serving(tokens=tokens.store) as node, node.peer() as known, node.peer() as stranger:

@@ -4,8 +4,8 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from raftq.wire import forks
-from raftq.wire.workflows import (
+from raftq.wire.journal import forks
+from raftq.wire.journal.entries import (
     Cancel,
     Done,
     Entry,

@@ -2,9 +2,10 @@
 
 from msgspec import Raw
 
-from raftq.wire import signals, streams
+from raftq.wire import streams
+from raftq.wire.journal import signals
+from raftq.wire.journal.entries import Entry, Seen, Signal
 from raftq.wire.task_logs import LogRecord
-from raftq.wire.workflows import Entry, Seen, Signal
 
 
 def paid(id_: str = "") -> Signal:

@@ -1,7 +1,7 @@
 """The rows of a timeline that stand for several steps: maps, and waits for signals."""
 
-from raftq.wire import workflows as wire
-from raftq.wire.workflows import Done, Entry, Redo, Row, Stopped
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.entries import Done, Entry, Redo, Row, Stopped
 
 TIMEOUT = Row("timer", "", 9, wire.SIGNAL_TIMEOUT + "paid")
 CHILD = Row("job", "/shop/ocr", {}, map=1)

@@ -3,8 +3,8 @@
 import msgspec
 from msgspec import json
 
-from raftq.wire import workflows as wire
-from raftq.wire.signals import SignalLog
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.signals import SignalLog
 
 JOURNAL = [
     '{"t":1,"in":[["start",{},"seed"]],"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}',

@@ -10,9 +10,9 @@ import pytest
 import raftq
 from raftq.client import calls
 from raftq.transport.api import WAITS_FOR_CAPACITY
-from raftq.wire import workflows as wire
+from raftq.wire.journal import entries as wire
 from raftq.workflows.signal_types import MAX_TYPES, describe_types
-from raftq_cluster.service import signal_waits
+from raftq_cluster.service.workflows import signals
 
 
 @dataclass
@@ -167,7 +167,7 @@ def test_send_with_wait_notices_another_value_after_a_restart(jobs, counter, oth
 
 
 def test_send_with_wait_does_not_guess_about_a_forgotten_signal(app, jobs, counter, monkeypatch):
-    for module in (wire, signal_waits):
+    for module in (wire, signals):
         monkeypatch.setattr(module, "MAX_CARRIED_IDS", 1)
     handle = counter.enqueue()
     signal = {"id": handle.id, "wait": 0.001}

@@ -9,8 +9,8 @@ import pytest
 import raftq
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.wire.formats import MAX_NESTING
-from raftq.wire.workflow_api import ForkWorkflowRequest
-from raftq.wire.workflows import MAX_PAYLOAD_NESTING
+from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
+from raftq.wire.workflows import ForkWorkflowRequest
 from raftq.workflows import runner
 from raftq_cluster.auth.tokens import Cap
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 import raftq
-from raftq.wire.forks import fork_command
-from raftq.wire.workflow_api import ForkWorkflowRequest
+from raftq.wire.journal.forks import fork_command
+from raftq.wire.workflows import ForkWorkflowRequest
 from raftq.workflows import runner
-from raftq_cluster.service import workflows as verbs
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.workflows import actions as verbs
 
 
 class Shop:

@@ -13,7 +13,7 @@ import msgspec
 
 from raftq.jobs.serialization.arguments import encode_custom
 from raftq.wire.formats import check_nesting
-from raftq.wire.workflows import MAX_ERROR_BYTES, MAX_PAYLOAD_NESTING, StoredError
+from raftq.wire.journal.entries import MAX_ERROR_BYTES, MAX_PAYLOAD_NESTING, StoredError
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
 

@@ -35,8 +35,8 @@ from raftq_cluster.backends.api import (
     NONE,
     SAME,
     UNAVAILABLE,
-    Admission,
     BackendError,
+    InsertValidator,
     Load,
     MemberChange,
     MemberDigest,
@@ -58,7 +58,7 @@ from raftq_cluster.backends.postgres.batches import NO_RESPONSE, Batch, Proposal
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.history import PostgresHistory
-from raftq_cluster.backends.postgres.inbox import Inbox, Portion
+from raftq_cluster.backends.postgres.inbox import Inbox, InboxBatch
 from raftq_cluster.backends.postgres.log_connection import (
     INBOX,
     NEW_EPOCH,
@@ -75,10 +75,10 @@ from raftq_cluster.backends.postgres.log_connection import (
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
 from raftq_cluster.backends.postgres.maintenance import Maintenance
 from raftq_cluster.backends.postgres.notifications import InsertLimits, Peers
-from raftq_cluster.backends.raft.values.loading import ValueLoader
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
+from raftq_cluster.backends.values.loading import ValueLoader
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
 from raftq_cluster.core.operations import Operation, Tick
@@ -116,7 +116,7 @@ class PostgresBackend(LogBackend):
 
     Args:
         database: the database and the schema.
-        admission: validates the tasks that are inserted by SQL.
+        validator: validates the tasks that are inserted by SQL.
         node_id: this node's name; "" generates one.
         on_fatal: called with one sentence when the node cannot continue.
         clock: returns ms since the epoch and replaces the database's clock in tests.
@@ -127,7 +127,7 @@ class PostgresBackend(LogBackend):
     def __init__(
         self,
         database: Database,
-        admission: Admission,
+        validator: InsertValidator,
         *,
         node_id: str = "",
         on_fatal: Callable[[str], None] | None = None,
@@ -139,15 +139,15 @@ class PostgresBackend(LogBackend):
         node_id = node_id or f"pg-{uuid4().hex[:16]}"
         database = database._replace(application_name=f"raftqd {node_id}")
         self._peers = Peers(database, node_id, NEWEST, self)
-        self._peers.max_stored_bytes = admission.max_stored_bytes
+        self._peers.max_stored_bytes = validator.max_stored_bytes
         super().__init__(clock or self._database_ms, node_id, seed)
         # The database's clock minus the monotonic clock. This machine's clock stands in until the first append.
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
         self._database = database
         self._on_fatal = on_fatal
         self._connection = LogConnection(database, NEWEST, clock, freezes)
-        self._admission = admission
-        self._inbox = Inbox(admission)
+        self._validator = validator
+        self._inbox = Inbox(validator)
         self._snapshots = snapshots.SnapshotWriter(database)
         self._init_values(database)
         self._maintenance = Maintenance(Session(self._connect), database.schema, self.read)
@@ -437,13 +437,13 @@ class PostgresBackend(LogBackend):
         if await self._connection.open():
             self._on_new_server()
         batch, reader_count = self._current_batch(), len(self._readers)
-        portion, inbox_seen = await self._check_inbox(batch)
+        inbox_batch, inbox_seen = await self._check_inbox(batch)
         if batch is not None and batch.has_failed:  # its callers have timed out meanwhile
             return False
-        if portion is not None:
+        if inbox_batch is not None:
             batch = self._force_append(batch)
         if batch is not None and self._needs_entry(batch):
-            is_caught_up = await self._append_and_apply(batch, portion, inbox_seen)
+            is_caught_up = await self._append_and_apply(batch, inbox_batch, inbox_seen)
         else:
             is_caught_up = await self._read_and_answer(batch, inbox_seen)
         if is_caught_up:
@@ -494,9 +494,9 @@ class PostgresBackend(LogBackend):
         )
 
     def _is_full(self) -> bool:
-        return self._admission.free_bytes(self.load()) <= 0
+        return self._validator.free_bytes(self.load()) <= 0
 
-    async def _check_inbox(self, batch: Batch | None) -> tuple[Portion | None, str | None]:
+    async def _check_inbox(self, batch: Batch | None) -> tuple[InboxBatch | None, str | None]:
         """Return the tasks to log before the batch, and the argument ``inbox_seen`` for the next call.
 
         A request must see the tasks that were committed before it arrived. So either the inbox is read here, after the
@@ -545,7 +545,7 @@ class PostgresBackend(LogBackend):
                 proposal.report(self._position.log_index, outcomes)
 
     async def _append_and_apply(
-        self, batch: Batch, portion: Portion | None, inbox_seen: str | None
+        self, batch: Batch, inbox_batch: InboxBatch | None, inbox_seen: str | None
     ) -> bool:
         """Send a batch to the database, and apply the entries that it returns. Return whether the batch was one."""
         was_sent = batch.sent_after is not None
@@ -553,7 +553,7 @@ class PostgresBackend(LogBackend):
             batch.sent_after = self._position.log_index
         began_s = time.monotonic()
         try:
-            rows = await self._connection.append(self._position, batch, portion, inbox_seen)
+            rows = await self._connection.append(self._position, batch, inbox_batch, inbox_seen)
         except NotInLogError:
             if not was_sent:
                 batch.sent_after = None  # it certainly is not in the log
@@ -566,9 +566,9 @@ class PostgresBackend(LogBackend):
         if rows[-1].kind == INBOX:
             rows.pop()
             self._inbox.may_have_tasks = True
-        # If an earlier attempt has logged the batch, this one has not taken the portion.
-        if portion is not None and is_logged and not was_sent:
-            self._inbox.advance(portion)
+        # If an earlier attempt has logged the batch, this one has not taken the inbox's tasks.
+        if inbox_batch is not None and is_logged and not was_sent:
+            self._inbox.advance(inbox_batch)
         await self._apply_rows(rows)
         return is_logged and not log_connection.is_full_reply(rows)
 
@@ -682,7 +682,7 @@ class PostgresBackend(LogBackend):
     def insert_limits(self) -> InsertLimits:
         """Return what the SQL function ``insert`` should refuse."""
         prefixes = sorted(self._inbox.held_prefixes)
-        return InsertLimits(self._admission.max_value_bytes, self._is_full(), prefixes)
+        return InsertLimits(self._validator.max_value_bytes, self._is_full(), prefixes)
 
     def _database_ms(self) -> int:
         return _monotonic_ms() + self._clock_offset_ms

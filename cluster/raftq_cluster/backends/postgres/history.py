@@ -24,7 +24,7 @@ from raftq_cluster.backends.postgres.schema import in_schema
 from raftq_cluster.config import StartError
 
 T = TypeVar("T")
-_Program: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
+_SqlGenerator: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
 _IDLE_S: Final = 5  # after this, the server frees the lock of a node that hangs in a transaction
 
 
@@ -42,11 +42,11 @@ class PostgresHistory:
         self._reader = Session(lambda: connect(database))
         self._writer = Session(lambda: connect(database))
 
-    async def read(self, program: _Program[T]) -> T:
-        return await self._run(self._reader, "REPEATABLE READ READ ONLY", program)
+    async def read(self, generator: _SqlGenerator[T]) -> T:
+        return await self._run(self._reader, "REPEATABLE READ READ ONLY", generator)
 
-    async def write(self, program: _Program[T]) -> T:
-        locked = _locked(program, self._position())
+    async def write(self, generator: _SqlGenerator[T]) -> T:
+        locked = _locked(generator, self._position())
         result, self.used_bytes = await self._run(self._writer, "READ COMMITTED", locked)
         return result
 
@@ -60,8 +60,8 @@ class PostgresHistory:
         self._reader.close()
         self._writer.close()
 
-    async def _run(self, session: Session, isolation: str, program: _Program[T]) -> T:
-        """Run a program in one transaction."""
+    async def _run(self, session: Session, isolation: str, generator: _SqlGenerator[T]) -> T:
+        """Run a generator in one transaction."""
         rows: Any = None
         try:
             async with (
@@ -70,7 +70,7 @@ class PostgresHistory:
             ):
                 while True:
                     try:
-                        sql, parameters = program.send(rows)
+                        sql, parameters = generator.send(rows)
                     except StopIteration as stop:
                         result: T = stop.value
                         return result
@@ -80,14 +80,14 @@ class PostgresHistory:
             raise BackendError(UNAVAILABLE, detail) from error
 
 
-def _locked(program: _Program[T], position: Position | None) -> _Program[tuple[T, int]]:
-    """Run a program under the lock. Return its result, and the size of all rows afterwards."""
+def _locked(generator: _SqlGenerator[T], position: Position | None) -> _SqlGenerator[tuple[T, int]]:
+    """Run a generator under the lock. Return its result, and the size of all rows afterwards."""
     # A standby that is down must not hold up the history. After a failover, the lost rows are a gap.
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
     if position is not None:
         yield "SELECT raftq.check_node(?, ?)", position
-    result = yield from program
+    result = yield from generator
     ((used_bytes,),) = yield "SELECT coalesce(sum(bytes), 0)::bigint FROM raftq.history_usage", ()
     return result, used_bytes
 

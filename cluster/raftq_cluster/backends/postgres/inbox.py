@@ -1,4 +1,4 @@
-"""Read the tasks that applications have inserted by SQL, in portions, and prepare them for the log.
+"""Read the tasks that applications have inserted by SQL, in batches, and prepare them for the log.
 
 A task is logged exactly once, because ``append`` deletes its row in the transaction that logs it, and skips a row that
 another node has deleted. Everything in this module only decides which rows to look at, so a mistake here can delay a
@@ -21,14 +21,14 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
-from raftq_cluster.backends.api import Admission, InboxTask, Load
+from raftq_cluster.backends.api import InboxTask, InsertValidator, Load
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.patterns import prefix_of
 
-MAX_TASKS: Final = 1_000  # in one portion: about 30 ms of work for the node
-MAX_BYTES: Final = 4 * 2**20  # a portion ends with the task that reaches this size
-MAX_SCAN_MS: Final = 100  # a portion also ends after this time, even if it is empty
+MAX_TASKS: Final = 1_000  # in one batch: about 30 ms of work for the node
+MAX_BYTES: Final = 4 * 2**20  # a batch ends with the task that reaches this size
+MAX_SCAN_MS: Final = 100  # a batch also ends after this time, even if it is empty
 # The interval of passes if nothing is inserted. A pass makes later checks skip the rows of open transactions.
 PASS_S: Final = 1.0
 SWEEP_S: Final = 5.0  # the interval of sweeps
@@ -44,16 +44,16 @@ _log = structlog.get_logger(__name__)
 class Cursor(NamedTuple):
     """A position in a pass. The first three fields are the first arguments of the SQL function ``peek``."""
 
-    # The ``pg_snapshot`` of the previous pass. None in a sweep, and after the first portion.
+    # The ``pg_snapshot`` of the previous pass. None in a sweep, and after the first batch.
     seen: str | None = None
     after_key: bytes = b""
     # Rows that were inserted after the pass began wait for the next one. Otherwise they could overtake a row that was
     # committed behind the cursor.
     last_key: bytes = _HIGHEST_KEY
-    began: str | None = None  # the ``pg_snapshot`` of the first portion
+    began: str | None = None  # the ``pg_snapshot`` of the first batch
 
 
-class Portion(NamedTuple):
+class InboxBatch(NamedTuple):
     """Rows of the inbox, as the arguments of the SQL function ``take``, and the position after them."""
 
     keys: list[bytes]
@@ -65,13 +65,13 @@ class Portion(NamedTuple):
 class Inbox:
     """One node's position in the inbox."""
 
-    def __init__(self, admission: Admission) -> None:
-        self._admission = admission
+    def __init__(self, validator: InsertValidator) -> None:
+        self._validator = validator
         self._cursor = Cursor()
         self._next_pass_s = self._next_sweep_s = 0.0
         self.held_prefixes: set[str] = set()  # those with tasks that wait for their storage quota
         self.passes = 0  # how many have ended
-        self.may_have_tasks = True  # the next round trip should read a portion
+        self.may_have_tasks = True  # the next round trip should read a batch
 
     @property
     def seen(self) -> str | None:
@@ -87,18 +87,18 @@ class Inbox:
         self._next_sweep_s = 0.0
 
     def is_due(self) -> bool:
-        """Return whether to read a portion now."""
+        """Return whether to read a batch now."""
         return self.may_have_tasks or time.monotonic() >= min(self._next_pass_s, self._next_sweep_s)
 
-    async def read(self, peek: Callable[..., Awaitable[Any]], load: Load) -> Portion | None:
-        """Return the next portion, or None if there are no tasks. It is read again unless you call ``advance``.
+    async def read(self, peek: Callable[..., Awaitable[Any]], load: Load) -> InboxBatch | None:
+        """Return the next batch, or None if there are no tasks. It is read again unless you call ``advance``.
 
         ``peek`` calls the SQL function. ``load`` must leave room for more tasks.
         """
         began_s, cursor = time.monotonic(), self._cursor
         if cursor.began is None and began_s >= self._next_sweep_s:
             cursor = self._cursor = Cursor()
-        max_bytes = min(MAX_BYTES, self._admission.free_bytes(load))
+        max_bytes = min(MAX_BYTES, self._validator.free_bytes(load))
         rows = await peek(*cursor[:3], MAX_TASKS, max_bytes, MAX_SCAN_MS)
         if cursor == Cursor():  # a sweep begins
             self.held_prefixes.clear()
@@ -107,22 +107,22 @@ class Inbox:
         began = cursor.began or snapshot
         following = Cursor(None, after_key, last_key, began) if last_key else Cursor(began)
         tasks = [row[3:] for row in rows if row[3] is not None]
-        portion = prepare(self._admission, tasks, following, self.held_prefixes)
+        batch = prepare(self._validator, tasks, following, self.held_prefixes)
         # After the end of a longer pass, another one must find what was committed meanwhile.
         self.may_have_tasks = bool(tasks or last_key or cursor.began)
         ended_s = time.monotonic()
         self._next_pass_s = ended_s + PASS_S
-        if portion.keys:
-            return portion
+        if batch.keys:
+            return batch
         if cursor.seen is None:
             self._next_sweep_s += _SWEEP_COST_FACTOR * (ended_s - began_s)
         self._move_to(following)
         return None
 
-    def advance(self, portion: Portion) -> None:
-        """Move past a portion whose rows ``append`` has deleted or skipped."""
-        self._move_to(portion.next_cursor)
-        if reasons := [reason for reason in portion.reasons if reason is not None]:
+    def advance(self, batch: InboxBatch) -> None:
+        """Move past a batch whose rows ``append`` has deleted or skipped."""
+        self._move_to(batch.next_cursor)
+        if reasons := [reason for reason in batch.reasons if reason is not None]:
             _log.warning("SQL inserts were rejected", count=len(reasons), reason=reasons[0])
 
     def _move_to(self, cursor: Cursor) -> None:
@@ -131,33 +131,33 @@ class Inbox:
 
 
 def prepare(
-    admission: Admission, rows: Iterable[Sequence[Any]], next_cursor: Cursor, held: set[str]
-) -> Portion:
+    validator: InsertValidator, rows: Iterable[Sequence[Any]], next_cursor: Cursor, held: set[str]
+) -> InboxBatch:
     """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``.
 
     The tasks of the prefixes in ``held`` are left out. A prefix is added to it when a task exceeds its quota.
     """
-    portion = Portion([], [], [], next_cursor)
-    results = {key: admission.admit(InboxTask(*fields)) for key, *fields in rows}
+    batch = InboxBatch([], [], [], next_cursor)
+    results = {key: validator.validate(InboxTask(*fields)) for key, *fields in rows}
     inserts = [result for result in results.values() if not isinstance(result, str)]
-    fits = iter(admission.fit_quotas(inserts))
+    fits = iter(validator.fit_quotas(inserts))
     for key, result in results.items():
         if not isinstance(result, str) and (not next(fits) or prefix_of(result.queue) in held):
             held.add(prefix_of(result.queue))
             continue
-        portion.keys.append(key)
+        batch.keys.append(key)
         if isinstance(result, str):
-            portion.segments.append(None)
-            portion.reasons.append(result)
+            batch.segments.append(None)
+            batch.reasons.append(result)
         else:
             segment = encode_segment([op.InsertCommitted(op.INSERT_COMMITTED, [result])])
-            portion.segments.append(_LENGTH.pack(len(segment)) + segment)
-            portion.reasons.append(None)
-    return portion
+            batch.segments.append(_LENGTH.pack(len(segment)) + segment)
+            batch.reasons.append(None)
+    return batch
 
 
 def decode_tasks(entry: bytes) -> list[op.Operation]:
-    """Return the operations of an entry that consists of the ``segments`` of a portion."""
+    """Return the operations of an entry that consists of the ``segments`` of a batch."""
     operations, offset = [], 0
     while offset < len(entry):
         start = offset + _LENGTH.size

@@ -16,7 +16,7 @@ from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
-from raftq_cluster.backends.postgres.inbox import Portion
+from raftq_cluster.backends.postgres.inbox import InboxBatch
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick
@@ -229,9 +229,9 @@ class LogConnection:
         return await self._fetch_log(self._read_sql, after, inbox_seen)
 
     async def append(
-        self, after: Position, batch: Batch, portion: Portion | None, inbox_seen: str | None
+        self, after: Position, batch: Batch, inbox_batch: InboxBatch | None, inbox_seen: str | None
     ) -> list[Row]:
-        """Append a portion of the inbox and a batch, unless the log has the batch. Return the entries after ``after``.
+        """Append the inbox's next tasks and a batch, unless the log has the batch. Return the entries after ``after``.
 
         If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
         nothing for a node that is too far behind. It also appends nothing if the inbox has tasks newer than
@@ -252,13 +252,15 @@ class LogConnection:
             earlier[-1] = earlier[-1]._replace(entry=AFTER_GAP)  # it may come without its bytes
             self._needs_marker = False
             # ``append`` can only find an earlier attempt, or an import, among the entries that this node has not seen.
-            if portion is not None or any(row.id == batch.id for row in earlier):
+            if inbox_batch is not None or any(row.id == batch.id for row in earlier):
                 return earlier
             after = Position(earlier[-1].log_index, earlier[-1].id)
         new = _NewEntry(batch.id, batch.entry, batch.is_import(), inbox_seen)
-        if portion is not None:
+        if inbox_batch is not None:
             new = new._replace(
-                task_keys=portion.keys, task_segments=portion.segments, task_reasons=portion.reasons
+                task_keys=inbox_batch.keys,
+                task_segments=inbox_batch.segments,
+                task_reasons=inbox_batch.reasons,
             )
         if batch.values:
             new = new._replace(value_ids=[*batch.values], new_values=[*batch.values.values()])

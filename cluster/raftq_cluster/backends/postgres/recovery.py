@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 from uuid import uuid4
 
-from raftq_cluster.backends.api import Admission
+from raftq_cluster.backends.api import InsertValidator
 from raftq_cluster.backends.poison_entry import Entry, Recovery
 from raftq_cluster.backends.postgres import inbox, snapshots
 from raftq_cluster.backends.postgres.connections import Database, Session, connect
@@ -19,7 +19,7 @@ from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
 from raftq_cluster.backends.postgres.values import TableReader
-from raftq_cluster.backends.raft.values.loading import ValueLoader
+from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import NEWEST
@@ -50,9 +50,12 @@ class Replayed(NamedTuple):
 
 
 async def replay(
-    connection: Connection, database: Database, recovery: Recovery, admission: Admission | None
+    connection: Connection,
+    database: Database,
+    recovery: Recovery,
+    validator: InsertValidator | None,
 ) -> Replayed:
-    """Load the snapshot and replay the log after it. With ``admission``, add the valid tasks of the inbox.
+    """Load the snapshot and replay the log after it. With ``validator``, add the valid tasks of the inbox.
 
     Raises:
         StartError: the log has a gap or a newer format, or see ``Recovery.replay``.
@@ -66,10 +69,10 @@ async def replay(
         _check_rows(rows, last.log_index)
         if rows:
             last = Position(rows[-1].log_index, rows[-1].id)
-        if rows and admission is not None:
+        if rows and validator is not None:
             pending = await connection.fetch(_INBOX.format(schema=schema))
             tasks = b"".join(
-                filter(None, inbox.prepare(admission, pending, inbox.Cursor(), set()).segments)
+                filter(None, inbox.prepare(validator, pending, inbox.Cursor(), set()).segments)
             )
             rows.append(rows[-1]._replace(log_index=last.log_index + 1, kind=TASKS, entry=tasks))
         if recovery.replay(machine, _entries(machine, rows)):

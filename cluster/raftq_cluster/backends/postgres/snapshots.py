@@ -22,7 +22,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     connect,
 )
 from raftq_cluster.backends.postgres.values import row_id
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError

@@ -17,9 +17,8 @@ from msgspec import msgpack
 
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
-from raftq_cluster.backends.raft.storage.value_files import is_value_of
-from raftq_cluster.backends.raft.values.reader import Loaded, ValueSource
-from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.backends.values.references import Reference, is_value_of
+from raftq_cluster.backends.values.source import Loaded, ValueSource
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.stored_value import Stored
@@ -131,9 +130,9 @@ class TableReader(ValueSource):
     async def read(self, references: Sequence[Reference]) -> Loaded:
         loaded: Loaded = {}
         with suppress(TimeoutError):
-            for portion in _portions(references):
-                rows = await asyncio.wait_for(self._request(portion), READ_TIMEOUT_S)
-                for stored in portion:
+            for batch in _batches(references):
+                rows = await asyncio.wait_for(self._request(batch), READ_TIMEOUT_S)
+                for stored in batch:
                     if is_value_of(stored, value := rows.get(row_id(stored), b"")):
                         loaded[stored] = value
             # A node that lags, or has applied lost commits, can have references to rows that are rightly gone.
@@ -141,9 +140,9 @@ class TableReader(ValueSource):
                 self._update_damaged(references, loaded)
         return loaded
 
-    def _request(self, portion: list[Stored]) -> asyncio.Future[dict[int, bytes]]:
+    def _request(self, batch: list[Stored]) -> asyncio.Future[dict[int, bytes]]:
         rows: asyncio.Future[dict[int, bytes]] = asyncio.get_running_loop().create_future()
-        self._requests.append((portion, rows))
+        self._requests.append((batch, rows))
         if self._fetching is None or self._fetching.done():
             self._fetching = asyncio.create_task(self._fetch_requests())
         return rows
@@ -153,11 +152,11 @@ class TableReader(ValueSource):
         while self._requests:
             taken, ids, size_bytes = [], list[int](), 0
             while self._requests and size_bytes < MAX_BYTES and len(ids) < MAX_VALUES:
-                portion, future = request = self._requests.popleft()
+                batch, future = request = self._requests.popleft()
                 if not future.done():
                     taken.append(request)
-                    ids += map(row_id, portion)
-                    size_bytes += sum(map(len, portion))
+                    ids += map(row_id, batch)
+                    size_bytes += sum(map(len, batch))
             try:
                 async with self.session.use() as connection:
                     rows = dict(await connection.fetch(self._sql, ids))
@@ -180,11 +179,11 @@ class TableReader(ValueSource):
                 self._note_damaged(id_, stored, f"row {row_id(stored)} is missing or was changed")
 
 
-def _portions(references: Sequence[Reference]) -> Iterator[list[Stored]]:
-    portion, size_bytes = [], 0
+def _batches(references: Sequence[Reference]) -> Iterator[list[Stored]]:
+    batch, size_bytes = [], 0
     for number, (_, stored) in enumerate(references, 1):
-        portion.append(stored)
+        batch.append(stored)
         size_bytes += len(stored)
-        if size_bytes >= MAX_BYTES or len(portion) >= MAX_VALUES or number == len(references):
-            yield portion
-            portion, size_bytes = [], 0
+        if size_bytes >= MAX_BYTES or len(batch) >= MAX_VALUES or number == len(references):
+            yield batch
+            batch, size_bytes = [], 0

@@ -37,11 +37,11 @@ from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import RpcError
-from raftq_cluster.backends.raft.values.loading import ValueLoader
 from raftq_cluster.backends.sinks import call_sink, submitted
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
+from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.core.handlers.growth import Growth
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, RENEW, Claim, Operation, Tick, Verify

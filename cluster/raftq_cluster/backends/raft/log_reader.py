@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
-from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.runners import InThread
+from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
 
 _log: Final = logging.getLogger(__name__)
 
@@ -19,22 +19,22 @@ RETRY_S: Final = 0.1  # the delay after the process had no file descriptor left
 
 
 class LogReader:
-    """Serves the misses of ``journal.memory``, one at a time. Calls ``fail`` if an entry cannot be read."""
+    """Serves the misses of ``wal.memory``, one at a time. Calls ``fail`` if an entry cannot be read."""
 
     def __init__(
         self,
-        journal: Journal,
+        wal: WriteAheadLog,
         in_thread: InThread,
         wake: Callable[[], None],
         fail: Callable[[str], None],
     ) -> None:
-        self._journal = journal
+        self._wal = wal
         self._in_thread = in_thread
         self._wake = wake
         self._fail = fail
         self._wanted: dict[int, None] = {}  # log indexes, in the order of the requests
         self._task: asyncio.Task[None] | None = None
-        journal.memory.on_miss = self._request
+        wal.memory.on_miss = self._request
 
     def _request(self, index: int) -> None:
         self._wanted[index] = None
@@ -58,18 +58,18 @@ class LogReader:
             self._task = None
 
     async def _read_from(self, index: int) -> None:
-        journal = self._journal
-        run = journal.memory.paged_run(index)
+        wal = self._wal
+        run = wal.memory.paged_run(index)
         if not run:
             return
         try:
-            bodies = await self._in_thread(lambda: journal.read_paged(run))
+            bodies = await self._in_thread(lambda: wal.read_paged(run))
         except StorageFullError as error:
             _log.warning("reading the log is delayed: %s", error)
             await asyncio.sleep(RETRY_S)
         except StorageError as error:
             # A snapshot may have made the entry obsolete meanwhile, and its segment may be deleted.
-            if journal.memory.paged_run(index)[:1] == run[:1]:
+            if wal.memory.paged_run(index)[:1] == run[:1]:
                 self._fail(str(error))
         else:
-            journal.page_in(run, bodies)
+            wal.page_in(run, bodies)

@@ -37,14 +37,14 @@ from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.log_reader import LogReader
 from raftq_cluster.backends.raft.member_status import MemberStatuses, StorageUse
 from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
-from raftq_cluster.backends.raft.membership.admission import (
+from raftq_cluster.backends.raft.membership.changes import MembershipChanges
+from raftq_cluster.backends.raft.membership.discovery import PeerDiscovery
+from raftq_cluster.backends.raft.membership.join_handler import JoinHandler
+from raftq_cluster.backends.raft.membership.peer_check import (
     check_peer,
     known_peers,
     old_version_message,
 )
-from raftq_cluster.backends.raft.membership.changes import MembershipChanges
-from raftq_cluster.backends.raft.membership.discovery import PeerDiscovery
-from raftq_cluster.backends.raft.membership.join_handler import JoinHandler
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.node_files import NodeFiles, open_files
@@ -62,12 +62,13 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageErro
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
 from raftq_cluster.backends.raft.value_repair import fetch_values, serve_values
-from raftq_cluster.backends.raft.values.loading import ValueLoader
-from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
-from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
+from raftq_cluster.backends.values.loading import ValueLoader
+from raftq_cluster.backends.values.references import Reference
+from raftq_cluster.backends.values.source import Loaded
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Tick
@@ -158,12 +159,12 @@ class RaftNode:
         # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
         # reaches it through methods of this class, and the monitor gets it afterwards.
         self._runner = env.runner()
-        journal = files.store.journal
+        wal = files.store.wal
         self._sender = SnapshotSender(
             files.store.snapshots,
             self._send,
             env.monotonic,
-            base_index=lambda: journal.memory.base_index,
+            base_index=lambda: wal.memory.base_index,
             on_delivered=self._on_snapshot_delivered,
             sources=self._snapshot_sources,
         )
@@ -173,9 +174,9 @@ class RaftNode:
         self._disk = DurableLog(files.store, self._runner, env.monotonic)
         self.engine = self._make_engine(env)
         self._clocks.engine = self.engine
-        self._journal = journal
-        self._log_reader = LogReader(journal, env.in_thread, self.engine.wake, self.engine.fail)
-        journal.note_applied(self.applier.index)
+        self._wal = wal
+        self._log_reader = LogReader(wal, env.in_thread, self.engine.wake, self.engine.fail)
+        wal.note_applied(self.applier.index)
         self.rpc = PeerRpc(self.engine)
 
     def _make_engine(self, env: NodeEnvironment) -> Engine:
@@ -238,7 +239,7 @@ class RaftNode:
         self._disk_space = DiskSpace(
             self.engine,
             self.statuses,
-            self._journal.memory,
+            self._wal.memory,
             reserve=self._min_disk_left_bytes,
             segment_bytes=env.segment_bytes,
         )
@@ -335,7 +336,7 @@ class RaftNode:
         """Accept peers, start the engine, and wait until the node has caught up or ``LEADER_WAIT_S`` has passed."""
         peer_handler, me = self._peer_handler, self.identity
         peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
-        peer_handler.check_admission = self._check_admission
+        peer_handler.check_membership = self._check_membership
         peer_handler.handle_request = self._join_handler.handle_request
         peer_handler.on_peer_connected = self.statuses.on_peer_connected
         peer_handler.check_version = self._check_version
@@ -405,9 +406,9 @@ class RaftNode:
 
     def applied(self) -> None:
         """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
-        self._journal.note_applied(self.applier.index)
+        self._wal.note_applied(self.applier.index)
         self._spiller.consider()
-        if self._journal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
+        if self._wal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
             self._check_disk_space()
             self.statuses.tick()
         if self.applier.index >= self._compactor.next_index:  # every few entries
@@ -454,7 +455,7 @@ class RaftNode:
         found = self._discovery
         return known_peers(in_log, found.committed_list, found.uncommitted_members)
 
-    def _check_admission(self, peer: api.PeerIdentity) -> str:
+    def _check_membership(self, peer: api.PeerIdentity) -> str:
         return check_peer(self.identity.cluster_id, self._known_peers(), peer)
 
     def _check_version(self, peer: api.PeerIdentity) -> str:
@@ -566,14 +567,14 @@ class RaftNode:
                 its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
                 has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
                 # If it waits for a snapshot, its own state says nothing about the size that would fit.
-                if has_shrunk or progress.next < self._journal.memory.first_index:
+                if has_shrunk or progress.next < self._wal.memory.first_index:
                     self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:
         """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""
         store = self._files.store
         if store.last_number == self._last_write_number:
-            store.journal.mark()
+            store.wal.mark()
         self._last_write_number = store.last_number
 
     def _check_disk_space(self) -> None:

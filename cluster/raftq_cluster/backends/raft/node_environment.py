@@ -15,12 +15,12 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import Plan, Standalone
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.files import DiskFiles, Files
-from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.backends.raft.storage.runners import InThread, Runner, best_runner
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
+from raftq_cluster.backends.raft.storage.wal import PagingLimits
 from raftq_cluster.backends.raft.transport.api import Network
 from raftq_cluster.backends.raft.transport.null import NullNetwork
-from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.rules import NEWEST
 

@@ -27,7 +27,7 @@ class PeerHandler:
         self.handle_request: RequestHandler = _refuse_request  # see ``membership/join_messages``
         self.engine: Engine | None = None
         # Each check returns why the peer is refused, or "" if it is not.
-        self.check_admission: Callable[[PeerIdentity], str] = _refuse_peer
+        self.check_membership: Callable[[PeerIdentity], str] = _refuse_peer
         self.check_version: Callable[[PeerIdentity], str] = _accept_peer
         self.check_rollback: Callable[[PeerIdentity], str] = _accept_peer
         self.mark_unusable: Callable[[str], None] = _ignore  # takes the reason

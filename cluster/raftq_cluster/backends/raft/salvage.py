@@ -22,17 +22,17 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFailedError,
 )
 from raftq_cluster.backends.raft.storage.files import Files
-from raftq_cluster.backends.raft.storage.journal_salvage import SalvagedLog, salvage_log
 from raftq_cluster.backends.raft.storage.segments import LogDirectory
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotStore
 from raftq_cluster.backends.raft.storage.store import (
-    JOURNAL_DIRECTORY,
     SNAPSHOT_DIRECTORY,
     VALUE_DIRECTORY,
+    WAL_DIRECTORY,
 )
 from raftq_cluster.backends.raft.storage.value_files import ValueFiles
 from raftq_cluster.backends.raft.storage.value_inventory import Usage
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.raft.storage.wal_salvage import SalvagedLog, salvage_log
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
@@ -126,7 +126,7 @@ def _salvage_damaged(
         if reader is None:
             raise CorruptError(directory / SNAPSHOT_DIRECTORY, 0, "the snapshot is gone")
         with closing(reader):
-            segments = LogDirectory(files, directory / JOURNAL_DIRECTORY, identity.seed)
+            segments = LogDirectory(files, directory / WAL_DIRECTORY, identity.seed)
             log = salvage_log(segments, reader.info)
             commands = [(record.index, record.body) for record in log.entries]
             while True:

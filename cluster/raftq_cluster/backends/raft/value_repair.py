@@ -11,8 +11,9 @@ from typing import Final
 from zlib import crc32
 
 from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
-from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
-from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.backends.raft.values.reader import ValueReader
+from raftq_cluster.backends.values.references import Reference
+from raftq_cluster.backends.values.source import Loaded
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.stored_value import Stored
 

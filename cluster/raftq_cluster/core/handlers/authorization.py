@@ -77,7 +77,7 @@ def _refuse_replacement(state: State, grants: Grants, modify: op.Modify) -> Refu
     Otherwise a client that may only insert could remove a failed charge, and release the jobs that wait for it.
     """
     for old in task_keys.plan(state, modify).replaced.values():
-        queue = work_queue_of(old.traits.origin or old.queue.name)
+        queue = work_queue_of(old.shared.origin or old.queue.name)
         if not (old.is_cancelled() or allows(grants, MAY_CHANGE, queue)):
             return forbidden(MAY_CHANGE, queue)
     return None

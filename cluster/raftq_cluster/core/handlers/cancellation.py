@@ -56,7 +56,7 @@ def continues(state: State, row: TaskRow) -> bool:
 
 def must_end(state: State, task: Task) -> bool:
     """Return whether a task is cancelled or replaced, must not be claimed again, and has not ended yet."""
-    fields = OptionalFields(*task.traits.optional)
+    fields = OptionalFields(*task.shared.optional)
     if not (fields.cancelled or fields.replaced) or task.has_ended():
         return False
     return not continues(state, task.row())
@@ -101,13 +101,13 @@ def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | Non
         if queue is None:
             continue
         # A requeue clears the error and keeps the value: Change.err and Change.value.
-        is_requeue = queue == task.traits.origin and change[9] == "" and change[5] is None
-        if is_requeue and reason_code_of(task.traits.optional) == "needs_fork":
+        is_requeue = queue == task.shared.origin and change[9] == "" and change[5] is None
+        if is_requeue and reason_code_of(task.shared.optional) == "needs_fork":
             advice = f"no step would run again. Instead, run: raftq fork {task.id}"
             return Refused("invalid", f"{task.id} cannot be requeued: {advice}")
         if not task.has_ended() or gc_after_ms(queue) == 0:
             continue
-        if problem := _why_no_revival(state, OptionalFields(*task.traits.optional)):
+        if problem := _why_no_revival(state, OptionalFields(*task.shared.optional)):
             return Refused("invalid", f"the task {task.id} cannot be requeued: {problem}")
     return None
 

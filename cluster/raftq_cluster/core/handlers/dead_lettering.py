@@ -51,4 +51,4 @@ def _reason(task: Task) -> str:
         f"the lease expired {how_often} before the work was done:"
         " the task may crash its workers, or take longer than its lease"
     )
-    return f"{reason}\nlast error: {first_line(task.traits.err)}" if task.traits.err else reason
+    return f"{reason}\nlast error: {first_line(task.shared.err)}" if task.shared.err else reason

@@ -56,7 +56,7 @@ def _expire(state: State, task: Task, reason: str) -> None:
         state.set_fields(task, expires_ms=0)
         state.place(task)
         return
-    keep_ms, event = OptionalFields(*task.traits.optional).keep_ms, len(state.events)
+    keep_ms, event = OptionalFields(*task.shared.optional).keep_ms, len(state.events)
     state.set_fields(task, cancelled=reason, reason_code="expired")
     if keep_ms:
         finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)

@@ -152,7 +152,7 @@ class _Tally:
             old, new = task.queue.name, change.queue
             # The state machine may end such a task in its own done queue instead.
             fields, options = (
-                OptionalFields(*task.traits.optional),
+                OptionalFields(*task.shared.optional),
                 op.ChangeOptions(*change.options),
             )
             may_end = bool(
@@ -201,7 +201,7 @@ class _Tally:
         if change.value is not None:
             self._replace(name, len(task.value), len(change.value))
         if change.err is not None:
-            err_bytes = len(change.err) - len(task.traits.err)
+            err_bytes = len(change.err) - len(task.shared.err)
             self.add(name, 0, err_bytes, max(0, err_bytes))
         if options.status is not None:
             self._replace(name, len(self._state.logs_of(task.id).status), len(options.status))
@@ -214,9 +214,9 @@ class _Tally:
             self._add_result(task, result, is_error=False)
 
     def _size_bytes(self, task: Task) -> int:
-        traits = task.traits
-        own_bytes = len(task.value) + len(traits.err) + optional_bytes(traits.optional)
-        link_bytes = LINK_BYTES * len(traits.after or ())
+        shared = task.shared
+        own_bytes = len(task.value) + len(shared.err) + optional_bytes(shared.optional)
+        link_bytes = LINK_BYTES * len(shared.after or ())
         return TASK_BYTES + own_bytes + link_bytes + self._state.logs_of(task.id).size_bytes
 
     def _replace(self, name: str, before: int, after: int) -> None:

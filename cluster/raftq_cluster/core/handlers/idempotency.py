@@ -104,7 +104,7 @@ def _with_errors(
             err = sent[position] if position < len(sent) else None
             task = state.tasks.get(row.id)
             if err is None and task is not None and task.version == row.version:
-                err = task.traits.err
+                err = task.shared.err
             completed[position] = row._replace(err=err or "")
     return tuple(completed)
 

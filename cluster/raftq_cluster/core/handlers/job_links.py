@@ -32,7 +32,7 @@ from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, need_name
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_fields import traits_of
+from raftq_cluster.core.tables.task_fields import shared_fields_of
 
 _TOO_MANY: Final = Refused(
     "too_large",
@@ -142,13 +142,13 @@ def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
         remove_ended_links_of(state, other)
     _set_after(state, task, after)
     for other in task_and_dependents:
-        if other.traits.after:  # a dependent that has just lost its last link keeps its number
+        if other.shared.after:  # a dependent that has just lost its last link keeps its number
             renumbering.renumber(state, other)
 
 
 def _set_after(state: State, task: Task, after: str) -> None:
     """Give links to a task that has none. The transaction has just written it, so it needs no ``State.save``."""
-    task.traits = traits_of(task.row()._replace(after=after))
+    task.shared = shared_fields_of(task.row()._replace(after=after))
     task.queue.index_delayed(task)
     state.add_links(task)
 

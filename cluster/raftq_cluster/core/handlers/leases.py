@@ -76,7 +76,7 @@ def claim(state: State, operation: op.Claim) -> Outcome:
 def _lease_within_limits(
     state: State, queue: Queue, operation: op.Claim, batch: Group[Task] | None
 ) -> tuple[TaskRow, bool]:
-    """Claim one task of a queue with limits. Return it, and whether they apply: it was no admitted workflow."""
+    """Claim one task of a queue with limits. Return it, and whether they apply: it was no started workflow."""
     _, _, claimant, _, lease_ms, _, serial, _ = operation
     running = queue.running()
     group = queue.next_at_limit(state.now_ms) if batch is None else batch
@@ -162,10 +162,10 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
     # At version 0 there is no lease, because the claimant only shows who inserted the task.
     if task.work.claimant != claimant or not version:
         return CLAIMED
-    if task.is_held() or task.traits.admitted:
+    if task.is_held() or task.shared.started:
         return ""
     # The lease has expired, so a renewal needs a free slot within ``max_running`` and ``max_running_per_group``.
-    free_slots = min(task.queue.free_slots(), task.queue.group_free_slots(task.traits.group))
+    free_slots = min(task.queue.free_slots(), task.queue.group_free_slots(task.shared.group))
     return "" if free_slots > 0 else CLAIMED
 
 

@@ -80,13 +80,13 @@ def refusal(state: State, operation: op.Modify, cancellations: dict[int, str]) -
 def _stays_or_is_requeued(task: Task, change: op.Change) -> bool:
     if change.queue in (None, task.queue.name):
         return True
-    home = work_queue_of(task.queue.name, task.traits.origin)
+    home = work_queue_of(task.queue.name, task.shared.origin)
     return task.is_dead_lettered() and change.queue == home and not change.err
 
 
 def _home_of(task: Task) -> str:
     """Return the queue in which a workflow runs. Only ``origin`` shows that a task was allowed into that queue."""
-    return (task.is_dead_lettered() and task.traits.origin) or task.queue.name
+    return (task.is_dead_lettered() and task.shared.origin) or task.queue.name
 
 
 def without_cancellations(operation: op.Modify, cancellations: dict[int, str]) -> op.Modify:

@@ -43,7 +43,7 @@ from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
 from raftq_cluster.core.tables.task_state import work_queue_of
 
-MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.workflows``
+MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.journal.entries``
 _RECORD_BYTES: Final = 400  # likewise: counted for each record, which limits their number
 _RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
 _NO_RELEASE: Final = Refused(
@@ -92,13 +92,13 @@ def recipient(state: State, post: op.Post) -> Task | None:
     """Return the workflow that a post names, if there is one."""
     uses = state.task_keys.uses(post.queue, post.key)
     task = state.tasks.get(post.id) if post.id else next(iter(uses), None)
-    if task is None or task.traits.kind != WORKFLOW:
+    if task is None or task.shared.kind != WORKFLOW:
         return None
     return task if post.queue in ("", _function_of(task)) else None
 
 
 def _function_of(task: Task) -> str:
-    return work_queue_of(task.traits.origin or task.queue.name)
+    return work_queue_of(task.shared.origin or task.queue.name)
 
 
 def receipt(task: Task) -> Posted:
@@ -179,7 +179,7 @@ def _stored_receipt(state: State, key: str) -> Posted | None:
     if not (isinstance(outcome, Modified) and outcome.posted):
         return None
     task = state.tasks.get(outcome.posted[0].id)
-    return None if task and reason_code_of(task.traits.optional) == "forked" else outcome.posted[0]
+    return None if task and reason_code_of(task.shared.optional) == "forked" else outcome.posted[0]
 
 
 # --- suspension ----------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ from raftq_cluster.core.field_types import (
     OptionalFields,
     OptionalTuple,
     as_inserted,
-    is_admitted,
+    is_started,
     key_of,
     reason_code_of,
     with_fields,
@@ -67,7 +67,7 @@ from raftq_cluster.core.permissions import Grants
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_fields import traits_of, work_of
+from raftq_cluster.core.tables.task_fields import shared_fields_of, work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.tables.task_state import work_queue_of
@@ -189,7 +189,7 @@ def end_cancelled_after_lease(state: State) -> None:
     """End the cancelled and replaced tasks whose leases have expired at the start of this entry."""
     # Positions 0 and 2 are Event.kind and Event.id.
     for task in [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]:
-        if task.traits.optional and cancellation.must_end(state, task):
+        if task.shared.optional and cancellation.must_end(state, task):
             end_cancelled(state, task)
 
 
@@ -296,12 +296,12 @@ def _apply_change(
     is_by_holder = not by and caller == task.work.claimant
     event = _event(task, row, by or caller, state.now_ms, is_by_holder=is_by_holder)
     state.events.append(event)
-    state.mark(event[0], task, by or caller, row)
+    state.note_history(event[0], task, by or caller, row)
 
     # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
     state.take_out(task)
     state.uncount_contents(task)
-    if task.traits.after and not row.after:
+    if task.shared.after and not row.after:
         state.drop_links(task)
 
     # Write the new fields.
@@ -322,7 +322,7 @@ def _apply_change(
             state.set_status(task, options.status)
     elif not had_ended:
         state.announce_end(task, True, options.result)
-        if task.traits.optional is not row.optional:  # it was a child
+        if task.shared.optional is not row.optional:  # it was a child
             row = task.row()
     # Omit ``after``, because a thousand rows with long lists of ids would not fit into a response.
     return row._replace(after="") if row.after else row
@@ -347,7 +347,7 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
             kind = DONE
         else:
             kind = MOVED
-    elif row.attempt > task.traits.attempt:
+    elif row.attempt > task.shared.attempt:
         kind = RETRIED
     else:
         kind = RELEASED if had_lease and not row.claimant else CHANGED
@@ -444,9 +444,9 @@ def _with_reason_code(optional: OptionalTuple, code: str) -> OptionalTuple:
 
 
 def _as_moved(row: TaskRow, now_ms: int) -> TaskRow:
-    """Return the row of a moved task: it is not admitted, and has ``moved_at`` if its new queue needs that."""
-    if is_admitted(row.optional):
-        row = row._replace(optional=with_fields(row.optional, admitted=False))
+    """Return the row of a moved task: it is not started, and has ``moved_at`` if its new queue needs that."""
+    if is_started(row.optional):
+        row = row._replace(optional=with_fields(row.optional, started=False))
     if not is_sqs_queue(row.queue):
         return row
     return row._replace(optional=with_fields(row.optional, moved_at=now_ms))
@@ -458,5 +458,5 @@ def _overwrite(task: Task, row: TaskRow) -> None:
     task.at = row[3]
     task.value = row[4]
     task.serial = row[13]
-    task.traits = traits_of(row)
+    task.shared = shared_fields_of(row)
     task.work = work_of(row)

@@ -33,7 +33,7 @@ def settle(state: State, operation: dialect.Settle) -> Outcome:
         return _touch(state, task)
     if action == dialect.NACK:
         # A change may have blocked the task since its claim. A release would let it run before its links are gone.
-        return _NO_SUCH_TASK if task.traits.after else Settled(_release(state, task, delay_ms))
+        return _NO_SUCH_TASK if task.shared.after else Settled(_release(state, task, delay_ms))
     return Refused("invalid", "unknown way to settle a task")
 
 

@@ -63,7 +63,7 @@ def _stamp_of(state: State, parent: Task) -> int:
 
     Such a task can be created at the same log time, but it has other versions. The time is for tasks from other shards.
     """
-    stamp = OptionalFields(*parent.traits.optional).stamp
+    stamp = OptionalFields(*parent.shared.optional).stamp
     if not stamp:
         stamp = max(parent.created, 1) + parent.version
         state.set_fields(parent, stamp=stamp)

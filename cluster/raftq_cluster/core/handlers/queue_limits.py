@@ -3,8 +3,8 @@
 ``max_running`` limits how many tasks of a queue are held at once. ``rate`` limits how often they are handed out: each
 time uses one rate token, and the queue gets new ones at even intervals. Both limits also exist per group. A claim
 checks them itself. But a change can make a task *newly held* in a queue too, by setting a lease or by moving a held
-task there. Such changes must fit into the same limits, or a client could bypass them. An admitted workflow has
-passed them already (``State.admit``).
+task there. Such changes must fit into the same limits, or a client could bypass them. A started workflow has
+passed them already (``State.note_start``).
 
 ``max_tasks`` limits inserts only. So a full queue never keeps a task from being finished, retried or moved.
 
@@ -47,7 +47,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
     group_budgets: dict[tuple[str, str], _Budget] = {}
     failed = []
     for position, task, name, needs_token in _newly_held(state, changes, claimant):
-        group = task.traits.group
+        group = task.shared.group
         if (name, group) not in group_budgets:
             queue = _existing_or_new_queue(state, name)
             queue_budgets.setdefault(name, _Budget(queue.free_slots(), queue.tokens(state.now_ms)))
@@ -119,7 +119,7 @@ def _newly_held(
         task = state.tasks[id_]
         name = task.queue.name if new_queue is None else new_queue
         is_held, is_same_queue = task.is_held(), name == task.queue.name
-        is_counted_already = (is_held or task.traits.admitted) and is_same_queue
+        is_counted_already = (is_held or task.shared.started) and is_same_queue
         if is_counted_already or not _will_be_held(state, is_held, arrival, ms):
             continue
         # A client that resumes its own expired lease needs no token, because the task was handed out to it before.

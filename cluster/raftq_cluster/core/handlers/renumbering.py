@@ -30,7 +30,7 @@ def renumber(state: State, task: Task) -> None:
     state.timers.remove(task)
     state.seq = task.seq = state.seq + 1
     state.timers.add(task)
-    for id_ in task.traits.after or ():
+    for id_ in task.shared.after or ():
         dependents = state.links.dependents[id_]
         dependents[task.id] = dependents.pop(task.id)  # move it to the end
 
@@ -99,4 +99,4 @@ def cost_of(tasks: Sequence[Task]) -> int:
 
 
 def _cost(task: Task) -> int:
-    return 1 + len(task.traits.after or ())
+    return 1 + len(task.shared.after or ())

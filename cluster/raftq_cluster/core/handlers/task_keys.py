@@ -120,7 +120,7 @@ def _goes_on(state: State, old: Task, *, has_predecessor: bool) -> bool:
 
 def _has_failed(task: Task) -> bool:
     """A workflow never counts, because another would repeat the steps that it has completed."""
-    return (task.is_cancelled() or task.is_dead_lettered()) and task.traits.kind != WORKFLOW
+    return (task.is_cancelled() or task.is_dead_lettered()) and task.shared.kind != WORKFLOW
 
 
 def refusal(state: State, operation: op.Modify, keys: Plan) -> Refused | None:
@@ -221,16 +221,16 @@ def _pass_on_dependents(state: State, old: Task, new: Task) -> int:
     for task in moved:  # as in ``job_links._link_changed``
         remove_ended_links_of(state, task)
     for task in direct:
-        if old.id in (task.traits.after or ()):  # otherwise it has just lost this link
+        if old.id in (task.shared.after or ()):  # otherwise it has just lost this link
             state.relink(task, old.id, new.id)
     for task in moved:
-        if task.traits.after:
+        if task.shared.after:
             renumbering.renumber(state, task)
     return cost
 
 
 def _follows_replacement(dependent: Task) -> bool:
-    return OptionalFields(*dependent.traits.optional).after_needs != NEEDS_RESULT
+    return OptionalFields(*dependent.shared.optional).after_needs != NEEDS_RESULT
 
 
 def duplicate_rows(keys: Plan) -> dict[int, TaskRow]:
@@ -240,7 +240,7 @@ def duplicate_rows(keys: Plan) -> dict[int, TaskRow]:
     """
     rows = {}
     for position, old in keys.duplicates.items():
-        fields = OptionalFields(*old.traits.optional)
+        fields = OptionalFields(*old.shared.optional)
         rows[position] = TaskRow(
             id=old.id, version=old.version, queue=fields.key_queue, at=0, value=b"", encoding=op.JSON, claimant="",
             claims=0, attempt=0, priority=0, err="", created=old.created, modified=old.created, serial=0,

@@ -29,7 +29,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_fields import traits_of
+from raftq_cluster.core.tables.task_fields import shared_fields_of
 
 _SAME_LOG_TWICE: Final = Refused("invalid", "a modification trims the same log twice")
 
@@ -116,10 +116,10 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
     """Add entries to the journals of existing tasks, which makes these workflows."""
     for id_, _, _, value, only_signals in appends:
         task = state.tasks[id_]
-        if task.traits.kind != WORKFLOW:
+        if task.shared.kind != WORKFLOW:
             state.save(task)
             state.uncount_contents(task)
-            task.traits = traits_of(task.row()._replace(kind=WORKFLOW))
+            task.shared = shared_fields_of(task.row()._replace(kind=WORKFLOW))
             state.count_contents(task)
             state.workflows.add(task, state.logs_of(id_).status)
         state.append_record(task, LogRecord(ENTRY, state.now_ms, value))
@@ -127,4 +127,4 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
             logs = state.open_logs(task)
             logs.set_only_signals(only_signals)
             state.count_logs(task, logs, 1)
-        state.admit(task)
+        state.note_start(task)

@@ -132,7 +132,7 @@ def _commit(state: State, checked: _Checked) -> Modified:
         streams.write(state, operation)
     results = _apply_options(state, operation)
     task_keys.release_keys(state, keys)
-    first_mark = len(state.history.marks)
+    first_mark = len(state.history.events)
     links = op.links_of(operation)
     blocking = job_links.block_linked_tasks(operation, links, state.now_ms) if links else operation
     inserted, changed = modification.commit(state, blocking)[:2]

@@ -71,15 +71,15 @@ def _remove_ended_links_to(state: State, id_: str, limit: int) -> int:
 
 def remove_ended_links_of(state: State, dependent: Task) -> None:
     """Remove one dependent's links to tasks that have ended, without waiting for ``remove_ended_links``."""
-    for id_ in list(dependent.traits.after or ()):
+    for id_ in list(dependent.shared.after or ()):
         # A cancelled dependent loses all its links with the first.
-        if dependent.traits.after and dependent.seq < _ended_below(state, id_):
+        if dependent.shared.after and dependent.seq < _ended_below(state, id_):
             _remove_link(state, id_, dependent)
 
 
 def _remove_link(state: State, id_: str, task: Task) -> None:
     """Remove a task's link to ``id_``, and unblock the task if that was its last link."""
-    after = task.traits.after
+    after = task.shared.after
     assert after is not None
     state.touched.append(task.seq)  # for the applied hash
     state.save(task)  # for snapshots in progress
@@ -89,7 +89,7 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
     del after[id_]
     state.count_bytes(task, -LINK_BYTES)
     if not after:
-        task.traits.after = None
+        task.shared.after = None
         state.overhead.size_bytes -= BLOCKED_BYTES
     if not after or (task.is_cancelled() and not task.has_ended()):
         unblock(state, task)
@@ -97,11 +97,11 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
 
 def unblock(state: State, task: Task) -> None:
     """Set the real arrival time of a task that has no links left, or end it if it is cancelled."""
-    if task.traits.optional and not task.has_ended():
+    if task.shared.optional and not task.has_ended():
         if task.is_cancelled():
             end_cancelled(state, task)
             return
-        if OptionalFields(*task.traits.optional).after_needs:
+        if OptionalFields(*task.shared.optional).after_needs:
             state.set_fields(task, after_needs="")
     state.take_out(task)  # this also notes the change for the applied hash and for snapshots
     task.at = unblocked_at_ms(task.at, state.now_ms)

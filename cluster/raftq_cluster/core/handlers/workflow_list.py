@@ -68,9 +68,9 @@ def _position_of_row(row: tuple[TaskRow, bytes]) -> tuple[int, str]:
 
 
 def _matches(state: State, task: Task, query: queries.Workflows) -> bool:
-    if query.group and task.traits.group != query.group:
+    if query.group and task.shared.group != query.group:
         return False
-    if query.key_prefix and not key_of(task.traits.optional).startswith(query.key_prefix):
+    if query.key_prefix and not key_of(task.shared.optional).startswith(query.key_prefix):
         return False
     if query.status_part and (
         task.state() == "ready" or query.status_part not in state.logs_of(task.id).status

@@ -179,7 +179,7 @@ class RecordLoader:
         task.id, task.version, task.queue, task.value = id_, version, queue, value
         task.created, task.serial, task.seq = created, serial, record[1]
         task.at = created if at == created else at
-        task.traits, task.work, task.epoch = PLAIN[kind][encoding], NO_WORK, state.epoch
+        task.shared, task.work, task.epoch = PLAIN[kind][encoding], NO_WORK, state.epoch
         state.add_plain(task)
         return task
 

@@ -103,8 +103,8 @@ def _has(task: Task, prefix: str) -> bool:
 
 def _check_separable(state: State, task: Task, prefix: str) -> None:
     """Raise if the move would separate a task from its parent, from one that it needs, or from the queue of its key."""
-    needs = [] if task.has_ended() else needs_of(task.traits.optional).split()
-    for id_ in chain(task.traits.after or (), [name.rpartition("@")[0] for name in needs]):
+    needs = [] if task.has_ended() else needs_of(task.shared.optional).split()
+    for id_ in chain(task.shared.after or (), [name.rpartition("@")[0] for name in needs]):
         awaited = state.tasks.get(id_)
         if awaited is not None and _has(awaited, prefix) != _has(task, prefix):
             raise InseparableError(
@@ -115,8 +115,8 @@ def _check_separable(state: State, task: Task, prefix: str) -> None:
         raise InseparableError(
             f"the workflow {parent.id} in {parent.queue.name} waits for its child {task.id} in {task.queue.name}"
         )
-    if key_of(task.traits.optional):
-        home = OptionalFields(*task.traits.optional).key_queue
+    if key_of(task.shared.optional):
+        home = OptionalFields(*task.shared.optional).key_queue
         if (prefix_of(home) == prefix) != _has(task, prefix):
             raise InseparableError(
                 f"the task {task.id} belongs to {home}, but is in {task.queue.name}"

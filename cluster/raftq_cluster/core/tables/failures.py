@@ -40,7 +40,7 @@ class FailureTable:
         if tasks is None:
             tasks = self.tasks[key] = SortedList(_time_and_id)
         tasks.add(task)
-        if owes_outcome(task.traits.optional):
+        if owes_outcome(task.shared.optional):
             self.children[task.id] = task
 
     def remove(self, task: Task) -> None:
@@ -69,4 +69,4 @@ class FailureTable:
 
 
 def _key_of(task: Task) -> ErrorKey:
-    return ErrorKey(task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))
+    return ErrorKey(task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))

@@ -20,7 +20,7 @@ In the order ``strict``, the limit is 1, and a group is also skipped while one o
 claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change of the order
 moves no group either.
 
-An admitted workflow (``State.admit``) counts as held by its group until it leaves the queue. No limit may keep it from
+A started workflow (``State.note_start``) counts as held by its group until it leaves the queue. No limit may keep it from
 waking up, so when it is ready, it is in the group's *twin*: a second group of the same name, which has no limit and is
 never throttled. Twins take turns with the other groups, and have a run queue of their own.
 """
@@ -210,7 +210,7 @@ class GroupedReady(Generic[T]):
         return self._next_group().ready.sort_some(limit)
 
     def add_held(self, name: str, delta: int) -> None:
-        """Add ``delta``, which may be negative, to a group's number of held or admitted tasks.
+        """Add ``delta``, which may be negative, to a group's number of held or started tasks.
 
         The queue does not call this for the unnamed group, so its only run queue is "0 held".
         """
@@ -275,8 +275,8 @@ class GroupedReady(Generic[T]):
 
     def _group_of(self, task: T) -> Group[T]:
         """Return the group or the twin in which a task is ready, creating it if needed."""
-        name = task.traits.group
-        if not task.traits.admitted:
+        name = task.shared.group
+        if not task.shared.started:
             return self.group_for(name)
         twin = self._twins.get(name)
         if twin is None:

@@ -1,9 +1,9 @@
-"""Collect what the job history needs from a log entry: a *mark* for each attempt and each task that the entry ends.
+"""Collect what the job history needs from a log entry: a *event* for each attempt and each task that the entry ends.
 
-Only tasks in queues with a retention get marks. That is the setting ``history_ms``. A queue without it has the retention
+Only tasks in queues with a retention get events. That is the setting ``history_ms``. A queue without it has the retention
 in its function record (``functions``), which needs no ``admin`` permission.
 
-Like events, marks are effects and not state: no rule reads them, and neither snapshots nor the applied hash contain
+Like events, events are effects and not state: no rule reads them, and neither snapshots nor the applied hash contain
 them. ``raftq_cluster.history`` stores them.
 """
 
@@ -15,19 +15,19 @@ from raftq_cluster.core.outcomes import LogPage, TaskRow
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_logs import TaskLogs
 
-MAX_JOURNAL_BYTES: Final = 4 * 2**20  # in a mark
+MAX_JOURNAL_BYTES: Final = 4 * 2**20  # in an event
 _ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
-class Mark(NamedTuple):
+class HistoryEvent(NamedTuple):
     """The end of an attempt or of a task.
 
     ``kind`` is that of the event (``core.events``), and ``by`` the client that caused it. ``before`` is the task before
     the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
     of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
-    started. ``result`` is what the modification reported about the task (``ChangeOptions.result``). A mark that ends a
+    started. ``result`` is what the modification reported about the task (``ChangeOptions.result``). An event that ends a
     workflow has the beginning of its ``journal``, because the same entry may delete that.
     """
 
@@ -41,17 +41,17 @@ class Mark(NamedTuple):
     journal: LogPage | None = None
 
 
-class HistoryMarks:
-    """The marks of the current entry, and the times at which the running tasks were claimed."""
+class HistoryEvents:
+    """The events of the current entry, and the times at which the running tasks were claimed."""
 
-    __slots__ = ("claimed_at", "marks")
+    __slots__ = ("claimed_at", "events")
 
     def __init__(self) -> None:
-        self.marks: list[Mark] = []
+        self.events: list[HistoryEvent] = []
         self.claimed_at: dict[str, int] = {}  # by task id
 
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
-        """Mark an event that takes a task from its holder or out of its queue. Call this before the task changes.
+        """HistoryEvent an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
         A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. The second condition
         is for a task whose retention was removed while it ran.
@@ -75,17 +75,17 @@ class HistoryMarks:
                 b"",
                 None,
             )
-            self.marks.append(_new(Mark, fields))
+            self.events.append(_new(HistoryEvent, fields))
 
     def attach_journal(self, logs: TaskLogs) -> None:
-        """Add the journal of its task to the last mark, unless that ends only an attempt."""
-        mark = self.marks[-1]
-        if logs.journal.end and mark.kind not in _ENDS_ATTEMPT_ONLY:
-            self.marks[-1] = mark._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))
+        """Add the journal of its task to the last event, unless that ends only an attempt."""
+        event = self.events[-1]
+        if logs.journal.end and event.kind not in _ENDS_ATTEMPT_ONLY:
+            self.events[-1] = event._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))
 
     def attach_results(self, first: int, by_id: Mapping[str, bytes]) -> None:
-        """Add results, as JSON by task id, to the marks from the position ``first`` on."""
-        for position in range(first, len(self.marks)):
-            mark = self.marks[position]
-            if mark.before.id in by_id:
-                self.marks[position] = mark._replace(result=by_id[mark.before.id])
+        """Add results, as JSON by task id, to the events from the position ``first`` on."""
+        for position in range(first, len(self.events)):
+            event = self.events[position]
+            if event.before.id in by_id:
+                self.events[position] = event._replace(result=by_id[event.before.id])

@@ -56,13 +56,13 @@ class JobLinks:
 
     def count_needs(self, task: Task, sign: int) -> None:
         """Add the ``needs`` of a task, unless it has ended; with a ``sign`` of -1, undo that."""
-        for name in () if task.has_ended() else needs_of(task.traits.optional).split():
+        for name in () if task.has_ended() else needs_of(task.shared.optional).split():
             if count := self.needed.pop(name, 0) + sign:
                 self.needed[name] = count
 
     def add(self, task: Task) -> None:
         """Register a task as a dependent of each id in its ``after``."""
-        for id_ in task.traits.after or ():
+        for id_ in task.shared.after or ():
             self.dependents.setdefault(id_, {})[task.id] = task
 
     def remove(self, id_: str, task: Task) -> None:

@@ -7,7 +7,7 @@ node's admission uses the estimate, so it is in no snapshot or hash. ``scripts/b
 from typing import Final
 
 from raftq_cluster.core.field_types import expires_ms_of, key_of
-from raftq_cluster.core.tables.task_fields import Traits, has_only_common_keep
+from raftq_cluster.core.tables.task_fields import SharedFields, has_only_common_keep
 
 # Of a task.
 WORK_BYTES: Final = 200  # it was claimed or changed
@@ -16,7 +16,7 @@ BLOCKED_BYTES: Final = 350  # it has links
 LOGS_BYTES: Final = 520  # it has logs
 WORKFLOW_BYTES: Final = 12  # it is in the index of workflows
 CHUNK_BYTES: Final = 180  # for each chunk of its logs, in memory or on disk
-_TRAITS_BYTES: Final = 120  # it has any of the fields of ``Traits``
+_SHARED_FIELDS_BYTES: Final = 120  # it has any of the fields of ``SharedFields``
 _OPTIONAL_BYTES: Final = 220
 _KEY_BYTES: Final = 280
 _EXPIRY_BYTES: Final = 250
@@ -45,14 +45,14 @@ class Overhead:
         self.size_bytes = 0
 
 
-def traits_bytes(traits: Traits) -> int:
-    """Return the overhead of a task's traits, without its links."""
-    optional, err = traits.optional, traits.err
-    has_failed = bool(err or traits.origin)
-    is_plain = not (has_failed or traits.attempt or traits.priority or traits.group)
+def shared_bytes(shared: SharedFields) -> int:
+    """Return the overhead of a task's shared, without its links."""
+    optional, err = shared.optional, shared.err
+    has_failed = bool(err or shared.origin)
+    is_plain = not (has_failed or shared.attempt or shared.priority or shared.group)
     if is_plain and (not optional or has_only_common_keep(optional)):
         return 0
-    size_bytes = _TRAITS_BYTES
+    size_bytes = _SHARED_FIELDS_BYTES
     if optional:
         size_bytes += _OPTIONAL_BYTES
         size_bytes += _KEY_BYTES if key_of(optional) else 0

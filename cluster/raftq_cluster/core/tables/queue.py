@@ -27,7 +27,7 @@ from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
-from raftq_cluster.core.tables.task_fields import Work, traits_of, work_of
+from raftq_cluster.core.tables.task_fields import Work, shared_fields_of, work_of
 from raftq_cluster.core.tables.task_lists import (
     FIFO,
     RANDOM,
@@ -52,7 +52,7 @@ class Task(Item):
 
     ``pos`` counts up from 0 for ready tasks, and down from ``WAITING`` (-2) for waiting ones.
 
-    Some fields are in the objects ``traits`` and ``work``, which many tasks can share; see ``task_fields``.
+    Some fields are in the objects ``shared`` and ``work``, which many tasks can share; see ``task_fields``.
 
     A waiting task with a ``work.claimant`` is held by that client, except at version 0, where the claimant only shows
     who inserted the task.
@@ -77,7 +77,7 @@ class Task(Item):
 
     def row(self) -> TaskRow:
         """Return an immutable copy of the task's fields."""
-        traits, work = self.traits, self.work
+        shared, work = self.shared, self.work
         return _new(
             TaskRow,
             (
@@ -86,21 +86,21 @@ class Task(Item):
                 self.queue.name,
                 self.at,
                 self.value,
-                traits.encoding,
+                shared.encoding,
                 work.claimant,
                 work.claims,
-                traits.attempt,
-                traits.priority,
-                traits.err,
+                shared.attempt,
+                shared.priority,
+                shared.err,
                 self.created,
                 work.modified or self.created,
                 self.serial,
-                traits.origin,
+                shared.origin,
                 work.expired_leases,
-                " ".join(traits.after) if traits.after else "",
-                traits.group,
-                traits.kind,
-                traits.optional,
+                " ".join(shared.after) if shared.after else "",
+                shared.group,
+                shared.kind,
+                shared.optional,
             ),
         )
 
@@ -118,11 +118,11 @@ class Task(Item):
 
     def is_cancelled(self) -> bool:
         """Return whether the task is cancelled. It may still be held."""
-        return OptionalFields(*self.traits.optional).cancelled != ""
+        return OptionalFields(*self.shared.optional).cancelled != ""
 
     def is_dead_lettered(self) -> bool:
         """Return whether the task is in a dead-letter queue, which can have any name."""
-        return is_dead_lettered(self.queue.role, self.traits.origin)
+        return is_dead_lettered(self.queue.role, self.shared.origin)
 
     def state(self) -> str:
         """Return ``ready``, ``claimed`` or ``delayed``. The task must not be deleted."""
@@ -137,16 +137,16 @@ class Task(Item):
 
     def cause_of_delay(self) -> str:
         """Return whether a delayed task is ``blocked``, ``retrying`` after an error, ``suspended`` or ``scheduled``."""
-        if self.traits.after:
+        if self.shared.after:
             return "blocked"
-        if self.traits.err and not self.has_ended():
+        if self.shared.err and not self.has_ended():
             return "retrying"
-        return "suspended" if is_suspended(self.traits.optional) else "scheduled"
+        return "suspended" if is_suspended(self.shared.optional) else "scheduled"
 
 
 def _entry_order(task: Task) -> tuple[int, str]:
     """Return when a task entered its queue, and its id. Unlike ``seq``, neither changes while it is in the queue."""
-    return moved_at_of(task.traits.optional) or task.created, task.id
+    return moved_at_of(task.shared.optional) or task.created, task.id
 
 
 def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
@@ -159,7 +159,7 @@ def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
     task.created = created = row.created
     task.serial = row.serial
     task.at = created if row.at == created else row.at  # one object for both, which saves memory
-    task.traits = traits_of(row)
+    task.shared = shared_fields_of(row)
     task.work = work_of(row)
     task.seq = seq
     task.epoch = epoch
@@ -190,7 +190,6 @@ class Queue(Owner):
     __slots__ = (
         "_claim_counts",
         "_expiring",
-        "admitted_unheld",
         "ages",
         "blocked",
         "by_age",
@@ -225,6 +224,7 @@ class Queue(Owner):
         "serials",
         "size",
         "size_bytes",
+        "started_unheld",
         "stored_bytes",
         "suspended",
         "usage",
@@ -278,7 +278,7 @@ class Queue(Owner):
         self.size_bytes = self.stored_bytes = 0  # as ``value_bytes`` and ``stored_bytes``
         self.usage, self.overhead = Usage(), Overhead()  # ``State.queue_for`` sets shared ones
         self.held = 0  # under a live lease
-        self.admitted_unheld = 0  # the admitted workflows that ``held`` does not count
+        self.started_unheld = 0  # the started workflows that ``held`` does not count
         self.blocked: set[str] = set()  # ``Timers`` keeps these three sets; see ``delayed_by``
         self.retrying: set[str] = set()
         self.suspended: set[str] = set()
@@ -310,21 +310,21 @@ class Queue(Owner):
     def count_held(self, task: Task, delta: int) -> None:
         """Update the counts of held tasks: ``delta`` is 1 if the task is now held, and -1 if it no longer is."""
         self.held += delta
-        if task.traits.admitted:  # the limits count it either way
-            self.admitted_unheld -= delta
-        elif task.traits.group:
-            self.use_groups().add_held(task.traits.group, delta)
+        if task.shared.started:  # the limits count it either way
+            self.started_unheld -= delta
+        elif task.shared.group:
+            self.use_groups().add_held(task.shared.group, delta)
 
-    def count_admitted(self, task: Task, delta: int) -> None:
-        """Count an admitted workflow that is neither ready nor waiting; with a ``delta`` of -1, undo that."""
-        self.admitted_unheld += delta
+    def count_started(self, task: Task, delta: int) -> None:
+        """Count a started workflow that is neither ready nor waiting; with a ``delta`` of -1, undo that."""
+        self.started_unheld += delta
         groups = self.use_groups()
-        if task.traits.group:
-            groups.add_held(task.traits.group, delta)
+        if task.shared.group:
+            groups.add_held(task.shared.group, delta)
 
     def running(self) -> int:
-        """Return how many tasks count toward ``max_running``: those that are held or admitted."""
-        return self.held + self.admitted_unheld
+        """Return how many tasks count toward ``max_running``: those that are held or started."""
+        return self.held + self.started_unheld
 
     def index_delayed(self, task: Task) -> None:
         """Put a waiting task into the set for the cause of its delay, if there is one, unless it is held."""
@@ -346,8 +346,8 @@ class Queue(Owner):
 
     def set_retrying(self, task: Task, is_retrying: bool) -> None:
         """Note whether a task that has a group waits for a retry: it is delayed, and was claimed before."""
-        if not task.traits.admitted:  # otherwise it holds back its group anyway
-            self.use_groups().set_retrying(task.traits.group, task.id, is_retrying)
+        if not task.shared.started:  # otherwise it holds back its group anyway
+            self.use_groups().set_retrying(task.shared.group, task.id, is_retrying)
 
     def add_ready(self, task: Task, sort_now: bool = True) -> None:
         """Add a ready task. With ``sort_now=False``, the task is left for ``sort_some`` to sort."""
@@ -356,7 +356,7 @@ class Queue(Owner):
         else:
             self.is_sorted = False
             self.ready.add_unsorted(task)
-        if task.traits.optional:
+        if task.shared.optional:
             self._schedule_expiry(task)
         ages, age = self.ages, task.at >> BUCKET_SHIFT
         ages[age] = ages.get(age, 0) + 1
@@ -387,7 +387,7 @@ class Queue(Owner):
         return task
 
     def next_at_limit(self, now_ms: int) -> Group[Task] | None:
-        """Return the twin to claim from, if ``max_running`` or the rate allows only the claims of admitted workflows."""
+        """Return the twin to claim from, if ``max_running`` or the rate allows only the claims of started workflows."""
         groups = self.groups
         if groups is None or not groups.woken_total or self.allowed_starts(now_ms):
             return None
@@ -409,7 +409,7 @@ class Queue(Owner):
 
     def _schedule_expiry(self, task: Task) -> None:
         """Set the deadline of a ready task with ``expires_ms``, unless it was claimed, finished or dead-lettered."""
-        expires_ms = OptionalFields(*task.traits.optional).expires_ms
+        expires_ms = OptionalFields(*task.shared.optional).expires_ms
         if expires_ms and not (task.work.claims or task.is_dead_lettered() or task.has_ended()):
             if self.deadlines is None:
                 self.deadlines, self.can_expire = Deadlines(), True
@@ -531,7 +531,7 @@ class Queue(Owner):
         return maxsize if self.max_running is None else self.max_running - self.running()
 
     def allowed_starts(self, now_ms: int) -> int:
-        """Return how many tasks ``max_running`` and the rate allow to be claimed now, apart from admitted workflows."""
+        """Return how many tasks ``max_running`` and the rate allow to be claimed now, apart from started workflows."""
         return max(0, min(self.free_slots(), self.tokens(now_ms)))
 
     def group_free_slots(self, group: str) -> int:
@@ -565,7 +565,7 @@ class Queue(Owner):
         return min(free, self.woken() + self.allowed_starts(now_ms)) if self.is_limited else free
 
     def woken(self) -> int:
-        """Return how many admitted workflows are ready. Only a pause keeps them from being claimed."""
+        """Return how many started workflows are ready. Only a pause keeps them from being claimed."""
         return 0 if self.groups is None else self.groups.woken_total
 
     def clear(self) -> None:
@@ -632,6 +632,6 @@ class Queue(Owner):
             blocked=len(self.blocked),
             retrying=len(self.retrying),
             suspended=len(self.suspended),
-            running=self.running() if self.admitted_unheld else None,
+            running=self.running() if self.started_unheld else None,
             woken=self.woken() or None,
         )

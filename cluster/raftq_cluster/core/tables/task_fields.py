@@ -15,26 +15,25 @@ from raftq_cluster.core.field_types import (
     WORKFLOW,
     OptionalFields,
     OptionalTuple,
-    is_admitted,
+    is_started,
 )
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
 
-MAX_SHARED: Final = 4_096  # size of the cache of shared ``Traits`` objects
+MAX_SHARED: Final = 4_096  # size of the cache of shared ``SharedFields`` objects
 _DAY_MS: Final = 86_400_000
 _MAX_KEEP_MS: Final = 366 * _DAY_MS
 
 
 @mypyc_attr(acyclic=True)
-class Traits:
+class SharedFields:
     """Fields of :class:`TaskRow` that a claim does not change. Do not write to them: other tasks may share the object.
 
     Only ``after`` and ``optional`` change in place, and only in a task with links or a suspension, which shares its
-    traits with none.
+    shared with none.
     """
 
     __slots__ = (
-        "admitted",
         "after",
         "attempt",
         "encoding",
@@ -44,6 +43,7 @@ class Traits:
         "optional",
         "origin",
         "priority",
+        "started",
     )
 
     kind: int  # ``PLAIN_TASK``, ``JOB`` or ``WORKFLOW``
@@ -55,7 +55,7 @@ class Traits:
     after: dict[str, None] | None  # ids of the tasks that it waits for, in their order
     group: str
     optional: OptionalTuple
-    admitted: bool  # a copy of that optional field, because each claim reads it
+    started: bool  # a copy of that optional field, because each claim reads it
 
 
 @mypyc_attr(acyclic=True)
@@ -70,21 +70,21 @@ class Work:
     modified: int
 
 
-def traits_of(row: TaskRow) -> Traits:
-    """Return the traits of the task that a row describes."""
+def shared_fields_of(row: TaskRow) -> SharedFields:
+    """Return the shared fields of the task that a row describes."""
     kind, encoding = row.kind, row.encoding
     if not (row.origin or row.after):
-        return traits_with(
+        return shared_fields_with(
             kind, encoding, row.attempt, row.priority, row.group, row.optional, row.err
         )
-    traits = _new_traits(kind, encoding, row.attempt, row.priority, row.group, row.optional)
-    traits.err = row.err
-    traits.origin = row.origin
-    traits.after = dict.fromkeys(row.after.split()) if row.after else None
-    return traits
+    shared = _new_shared_fields(kind, encoding, row.attempt, row.priority, row.group, row.optional)
+    shared.err = row.err
+    shared.origin = row.origin
+    shared.after = dict.fromkeys(row.after.split()) if row.after else None
+    return shared
 
 
-def traits_with(
+def shared_fields_with(
     kind: int,
     encoding: int,
     attempt: int,
@@ -92,23 +92,23 @@ def traits_with(
     group: str,
     optional: OptionalTuple,
     err: str,
-) -> Traits:
-    """Return the traits, shared if possible, for a task without ``origin`` and ``after``."""
+) -> SharedFields:
+    """Return the shared fields, shared if possible, for a task without ``origin`` and ``after``."""
     if optional and not (err or attempt or priority or group) and has_only_common_keep(optional):
-        return _kept_traits(kind, encoding, OptionalFields(*optional).keep_ms)
+        return _kept_shared(kind, encoding, OptionalFields(*optional).keep_ms)
     if err or optional:
-        traits = _new_traits(kind, encoding, attempt, priority, group, optional)
-        traits.err = err
-        return traits
+        shared = _new_shared_fields(kind, encoding, attempt, priority, group, optional)
+        shared.err = err
+        return shared
     if attempt or priority or group:
-        return _shared_traits(kind, encoding, attempt, priority, group)
+        return _interned_fields(kind, encoding, attempt, priority, group)
     return PLAIN[kind][encoding]
 
 
 def has_only_common_keep(optional: Sequence[Any]) -> bool:
     """Return whether ``keep_ms`` is the only optional field, and is whole minutes up to a day, or else whole days.
 
-    Most jobs with a ``keep`` are like that. Such values are few, so their traits can be shared without being counted.
+    Most jobs with a ``keep`` are like that. Such values are few, so their shared fields can be shared without being counted.
     """
     if len(optional) < 2 or optional[0] or any(optional[2:]):  # position 1 is ``keep_ms``
         return False
@@ -117,36 +117,38 @@ def has_only_common_keep(optional: Sequence[Any]) -> bool:
 
 
 @cache
-def _kept_traits(kind: int, encoding: int, keep_ms: int) -> Traits:
-    return _new_traits(kind, encoding, 0, 0, "", OptionalFields(keep_ms=keep_ms))
+def _kept_shared(kind: int, encoding: int, keep_ms: int) -> SharedFields:
+    return _new_shared_fields(kind, encoding, 0, 0, "", OptionalFields(keep_ms=keep_ms))
 
 
 @lru_cache(maxsize=MAX_SHARED)
-def _shared_traits(kind: int, encoding: int, attempt: int, priority: int, group: str) -> Traits:
-    return _new_traits(kind, encoding, attempt, priority, group, ())
+def _interned_fields(
+    kind: int, encoding: int, attempt: int, priority: int, group: str
+) -> SharedFields:
+    return _new_shared_fields(kind, encoding, attempt, priority, group, ())
 
 
-def _new_traits(
+def _new_shared_fields(
     kind: int, encoding: int, attempt: int, priority: int, group: str, optional: OptionalTuple
-) -> Traits:
-    traits = Traits()
-    traits.kind = kind
-    traits.encoding = encoding
-    traits.attempt = attempt
-    traits.priority = priority
-    traits.group = group
-    traits.optional = optional
-    traits.admitted = kind == WORKFLOW and is_admitted(optional)
-    traits.err = traits.origin = ""
-    traits.after = None
-    return traits
+) -> SharedFields:
+    shared = SharedFields()
+    shared.kind = kind
+    shared.encoding = encoding
+    shared.attempt = attempt
+    shared.priority = priority
+    shared.group = group
+    shared.optional = optional
+    shared.started = kind == WORKFLOW and is_started(optional)
+    shared.err = shared.origin = ""
+    shared.after = None
+    return shared
 
 
 PLAIN: Final = [
-    [_shared_traits(kind, encoding, 0, 0, "") for encoding in (JSON, BYTES)]
+    [_interned_fields(kind, encoding, 0, 0, "") for encoding in (JSON, BYTES)]
     for kind in (PLAIN_TASK, JOB, WORKFLOW)
 ]
-"""The traits of most tasks, by their kind and the encoding of their value."""
+"""The shared fields of most tasks, by their kind and the encoding of their value."""
 
 
 NO_WORK: Final = Work()

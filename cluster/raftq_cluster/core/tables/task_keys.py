@@ -49,7 +49,7 @@ class TaskKeys:
 
     def add(self, task: Task) -> None:
         """Index a task by its current fields and queue. A task without a key is ignored."""
-        fields = OptionalFields(*task.traits.optional)
+        fields = OptionalFields(*task.shared.optional)
         if not fields.key:
             return
         scoped = (fields.key_queue, fields.key)
@@ -60,7 +60,7 @@ class TaskKeys:
 
     def remove(self, task: Task) -> None:
         """Undo ``add``."""
-        fields = OptionalFields(*task.traits.optional)
+        fields = OptionalFields(*task.shared.optional)
         scoped = (fields.key_queue, fields.key)
         if self.latest_by_key.get(scoped) is task:
             del self.latest_by_key[scoped]

@@ -18,7 +18,7 @@ from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.tables.list_view import ListView, save_positions, view_of
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
-from raftq_cluster.core.tables.task_fields import Traits
+from raftq_cluster.core.tables.task_fields import SharedFields
 
 RANDOM = "random"
 FIFO = "fifo"
@@ -36,11 +36,11 @@ WAITING: Final = -2
 class Item:
     """The fields of a task that an order needs."""
 
-    __slots__ = ("pos", "seq", "traits")
+    __slots__ = ("pos", "seq", "shared")
 
     pos: int  # the position in the ready list (0 or more), ``WAITING`` or less, or ``DELETED``
     seq: int  # the insertion number, from 1
-    traits: Traits
+    shared: SharedFields
 
 
 class Owner:
@@ -56,7 +56,7 @@ T = TypeVar("T", bound=Item)
 
 
 def _priority_key(task: Item) -> tuple[int, int]:
-    return (-task.traits.priority, task.seq)
+    return (-task.shared.priority, task.seq)
 
 
 _KEYS: Final[dict[str, Callable[[Any], Any]]] = {

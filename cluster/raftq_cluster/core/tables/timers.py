@@ -42,8 +42,8 @@ class Timers:
     def add(self, task: Task) -> None:
         """Add a task to its queue's waiting list and to its bucket."""
         task.queue.waiting.add(task)
-        traits = task.traits
-        if traits.err or traits.after or (traits.optional and is_suspended(traits.optional)):
+        shared = task.shared
+        if shared.err or shared.after or (shared.optional and is_suspended(shared.optional)):
             task.queue.index_delayed(task)
         number = task.at >> BUCKET_SHIFT
         tasks = self._unsorted.get(number)

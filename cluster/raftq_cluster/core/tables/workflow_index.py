@@ -16,7 +16,7 @@ from raftq_cluster.core.tables.sorted_list import SortedList
 from raftq_cluster.core.tables.task_state import work_queue_of
 
 AWAITS_SIGNAL: Final = "awaits_signal"
-# The field of ``raftq.wire.workflows.Waits``. A status can have these bytes elsewhere, so a reader must decode it.
+# The field of ``raftq.wire.journal.entries.Waits``. A status can have these bytes elsewhere, so a reader must decode it.
 _SIGNALS_FIELD: Final = b'"signals":'
 
 position_of: Final = attrgetter("created", "id")

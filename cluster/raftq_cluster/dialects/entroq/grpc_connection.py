@@ -47,7 +47,7 @@ from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.http.admission import HEADER, parse_authorization
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.quotas import NO_TOKEN, Reservation
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Reservation
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 # The most concurrent streams on one connection. It is high, so that waiting claims leave capacity for the calls that

@@ -40,7 +40,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_namespace
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.protocol.responses import checked
-from raftq_cluster.service.quotas import Reservation
+from raftq_cluster.service.quotas.tenants import Reservation
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import check_listing
 

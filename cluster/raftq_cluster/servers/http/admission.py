@@ -25,7 +25,7 @@ from raftq_cluster.servers.admission import AdmissionControl, RequestBody
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.service.access.authorization import UNAUTHENTICATED
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.quotas import Reservation
+from raftq_cluster.service.quotas.tenants import Reservation
 from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"

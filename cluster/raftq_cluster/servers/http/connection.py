@@ -22,7 +22,7 @@ from raftq_cluster.servers.http.limits import (
     Timeouts,
 )
 from raftq_cluster.servers.http.responses import Responses
-from raftq_cluster.service.quotas import NO_TOKEN, Quotas, Reservation
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas, Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal, over_limit, refusal_of
 from raftq_cluster.service.service import STOPPING
 

@@ -1,6 +1,6 @@
 """Serve the dashboard at ``/ui/`` and its sign-in endpoints, with headers that protect it from cross-site attacks.
 
-The files are in ``web/``, except ``lib/queue-settings.js``, which is generated here. After sign-in, it uses
+The files are in ``raftq_cluster/dashboard``, except ``lib/queue-settings.js``, which is generated here. After sign-in, it uses
 only the public API, so it can do no more than any other client.
 """
 
@@ -30,7 +30,7 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
 }
 # The Content Security Policy. Scripts and styles must come from this node. Only the escaping function in
-# web/lib/html.js can create markup. Other sites cannot frame the dashboard, which prevents clickjacking.
+# lib/html.js can create markup. Other sites cannot frame the dashboard, which prevents clickjacking.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none';"
     " form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types raftq"
@@ -55,7 +55,7 @@ class Asset(NamedTuple):
 @cache
 def assets() -> dict[str, Asset]:
     """Return the dashboard's assets, keyed by their paths below ``/ui/``."""
-    by_path = _files_in(files(__package__) / "web", "")
+    by_path = _files_in(files("raftq_cluster") / "dashboard", "")
     settings = [
         setting._asdict() | {"title": setting.heading, "flag": setting.flag} for setting in SETTINGS
     ]

@@ -11,7 +11,7 @@ A connection is in one of four states:
 - *lost*: it is closed.
 
 A request is *pending* after it is parsed, and *in flight* from its start until its reply. The tenant of a connection is
-the name of its client's token. Its buffered bytes count against that tenant's quota (``service.quotas``).
+the name of its client's token. Its buffered bytes count against that tenant's quota (``service.quotas.tenants``).
 
 ``batch_pacer`` decides how many requests may start. ``client_deadlines`` decides how long to wait for the client.
 """
@@ -42,7 +42,7 @@ from raftq_cluster.servers.text.parser import NO_RID, Request, RequestParser
 from raftq_cluster.servers.text.rate_limit import TokenBucket
 from raftq_cluster.servers.text.session import Session
 from raftq_cluster.service.access.authentication import Authenticator
-from raftq_cluster.service.quotas import NO_TOKEN, Reservation
+from raftq_cluster.service.quotas.tenants import NO_TOKEN, Reservation
 from raftq_cluster.service.refusals import refusal_of
 
 AckTerminator: TypeAlias = Literal["auto", "line_end", "space"]

@@ -28,7 +28,7 @@ REPLIES_PER_CHUNK: Final = 16
 # A connection's request bytes are rounded down to a multiple of this before they count against the node's limit, so
 # that small requests need no counting. An incomplete request of at least this size has a deadline, ``Timeouts.unsent_s``.
 COUNTED_BYTES: Final = 16 * 2**10
-# All connections of one token share a limit on the memory for unread replies (``service.quotas``). While it is reached,
+# All connections of one token share a limit on the memory for unread replies (``service.quotas.tenants``). While it is reached,
 # a connection checks this often whether it can write again.
 UNREAD_POLL_S: Final = 0.05
 

@@ -15,7 +15,7 @@ from raftq_cluster.core.operations import JSON
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused, Settled
 from raftq_cluster.service.protocol.long_replies import encoded
 from raftq_cluster.service.protocol.numbered_tasks import NO_SUCH_TASK, NO_TASK
-from raftq_cluster.service.quotas import Reservation
+from raftq_cluster.service.quotas.tenants import Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import OperationVerb
 

@@ -4,7 +4,7 @@ A session passes batches to the service, and the replies back to the connection,
 A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as *in flight*, which the
 connection limits. Waiting claims do not count, nor do long polls, because they can take minutes.
 
-An *admission* is the result of accepting a token: the service, restricted to that token's permissions.
+A *token session* is the result of accepting a token: the service, restricted to that token's permissions.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from raftq_cluster.servers.text.batch import Batch, Query, ReplySpec, Wait
 from raftq_cluster.servers.text.limits import MAX_CONCURRENT_QUERIES
 from raftq_cluster.servers.text.parser import Request
 from raftq_cluster.servers.text.replies import AckEnding
-from raftq_cluster.service.access.authentication import Admission, Authenticator
+from raftq_cluster.service.access.authentication import Authenticator, TokenSession
 from raftq_cluster.service.protocol.long_replies import drain_chunks
-from raftq_cluster.service.quotas import Reservation
+from raftq_cluster.service.quotas.tenants import Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.service import noop_cancel
 from raftq_cluster.service.waiters import NO_TASKS
@@ -56,11 +56,13 @@ class Session:
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
-        # The client's permissions. ``_switch_admission`` changes ``_service`` and ``_admission`` together.
+        # The client's permissions. ``_switch_token_session`` changes ``_service`` and ``_token_session`` together.
         self._authenticator = authenticator
         self._control = AdmissionControl(authenticator)
         self._service = authenticator.without_token
-        self._admission: Admission | None = None  # None until the client has sent a valid token
+        self._token_session: TokenSession | None = (
+            None  # None until the client has sent a valid token
+        )
         # The callbacks of the connection.
         self._send = send
         self._assign_tenant = assign_tenant
@@ -89,12 +91,12 @@ class Session:
             The final error reply if no more requests can be read from this client, otherwise ``b""``.
         """
         # If the tokens were reloaded since the client sent its token, look up its permissions again.
-        admission = self._admission
-        if admission is not None and admission.generation != self._authenticator.generation:
-            refreshed = self._authenticator.refresh(admission)
+        token_session = self._token_session
+        if token_session is not None and token_session.generation != self._authenticator.generation:
+            refreshed = self._authenticator.refresh(token_session)
             if refreshed is not None and self._assign_tenant(refreshed.service.tenant) is not None:
                 refreshed = None  # the token was renamed, and its new name has too many connections
-            self._switch_admission(refreshed)
+            self._switch_token_session(refreshed)
         # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
         pending = iter(requests)
         while True:
@@ -130,19 +132,19 @@ class Session:
     def _authenticate(self, rid: bytes, secret: str) -> None:
         """Handle an ``auth`` request. After an invalid token, the client loses the permissions that it had."""
         try:
-            self._switch_admission(self._control.admit(secret, self._assign_tenant))
+            self._switch_token_session(self._control.admit(secret, self._assign_tenant))
         except Refusal as refusal:
-            self._switch_admission(None)
+            self._switch_token_session(None)
             reply = replies.error(rid, refusal)
         else:
             reply = replies.authed(rid)
         self._send(iter(([reply],)))
 
-    def _switch_admission(self, admission: Admission | None) -> None:
-        """Switch to the permissions of ``admission``; with None, to those of an anonymous client."""
-        self._admission = admission
-        self._service = self._control.anonymous if admission is None else admission.service
-        if admission is None:
+    def _switch_token_session(self, token_session: TokenSession | None) -> None:
+        """Switch to the permissions of ``token_session``; with None, to those of an anonymous client."""
+        self._token_session = token_session
+        self._service = self._control.anonymous if token_session is None else token_session.service
+        if token_session is None:
             self._assign_tenant(None)
 
     def start_queries(self) -> None:

@@ -25,7 +25,7 @@ from raftq_cluster.service.access.authorization import (
 )
 from raftq_cluster.service.access.permissions import claim_refusal
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.quotas import NO_TOKEN
+from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 
@@ -33,7 +33,7 @@ _MISSING_DETAIL: Final = "this node requires a token, and none was given"
 _UNKNOWN_DETAIL: Final = "this token is not known"
 
 
-class Admission(NamedTuple):
+class TokenSession(NamedTuple):
     """The service with the permissions of a token. It is valid until ``Authenticator.generation`` changes."""
 
     service: ServiceApi
@@ -71,7 +71,7 @@ class Authenticator:
         self._tokens = tokens
         self._restricted = restricted
         self._waits = AuthorizedWaits(service, tokens)
-        self._admissions: dict[str, Admission] = {}  # a cache, by the hash of the token
+        self._sessions: dict[str, TokenSession] = {}  # a cache, by the hash of the token
         if tokens is not None:
             tokens.signed.requires_grant = restricted is AuthorizedService
             service.enable_quotas(tokens.caps)
@@ -82,38 +82,38 @@ class Authenticator:
         """A number that grows when the tokens file changes or a signed token expires. Then call :meth:`refresh`."""
         return 0 if self._tokens is None else self._tokens.generation
 
-    def admit(self, secret: str) -> Admission:
+    def admit(self, secret: str) -> TokenSession:
         """Return the service with the permissions of a token. If clients need no token, any secret is accepted.
 
         Raises:
             Refusal: ``unauthenticated``; ``unavailable`` if the token's issuer has not responded yet.
         """
         if self._tokens is None:
-            return Admission(self.service, "", 0)
+            return TokenSession(self.service, "", 0)
         with self._token_errors_as_refusals():
             identity = self._tokens.identify(secret)
         if identity is None:
             self.refused += 1
             raise Refusal(UNAUTHENTICATED, _UNKNOWN_DETAIL if secret else _MISSING_DETAIL)
         digest, principal = identity
-        admission = self._admissions.get(digest)
-        if admission is None or admission.generation != self._tokens.generation:
-            admission = self._admissions[digest] = self._new_admission(principal, digest)
-        return admission
+        session = self._sessions.get(digest)
+        if session is None or session.generation != self._tokens.generation:
+            session = self._sessions[digest] = self._new_session(principal, digest)
+        return session
 
-    def refresh(self, admission: Admission) -> Admission | None:
-        """Return an admission with the token's present permissions, or None if the token was removed."""
+    def refresh(self, session: TokenSession) -> TokenSession | None:
+        """Return a session with the token's present permissions, or None if the token was removed."""
         tokens = self._tokens
-        if tokens is None or admission.generation == tokens.generation:
-            return admission
-        principal = tokens.find(admission.digest)
+        if tokens is None or session.generation == tokens.generation:
+            return session
+        principal = tokens.find(session.digest)
         if principal is None:
             return None
-        return self._new_admission(principal, admission.digest)
+        return self._new_session(principal, session.digest)
 
-    def _new_admission(self, principal: Principal, digest: str) -> Admission:
+    def _new_session(self, principal: Principal, digest: str) -> TokenSession:
         service = self._restricted(self.service, principal, digest=digest, waits=self._waits)
-        return Admission(service, digest, self.generation)
+        return TokenSession(service, digest, self.generation)
 
     def providers(self) -> list[sign_in.Provider]:
         """Return the providers with whose accounts people can sign in on the dashboard."""
@@ -145,7 +145,7 @@ class Authenticator:
         """After a change of the tokens, end the waits of those that have lost a permission."""
         assert self._tokens is not None
         self.service.enable_quotas(self._tokens.caps)
-        self._admissions.clear()
+        self._sessions.clear()
         self._waits.recheck(self._refusal_for_claim)
 
     def _refusal_for_claim(self, digest: str, claim: Claim) -> Refused | None:

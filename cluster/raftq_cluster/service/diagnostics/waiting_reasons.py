@@ -1,7 +1,7 @@
 """Explain why a task is not running. The clients and the dashboard show these texts unchanged.
 
 A reason's ``text`` is the second half of a line such as "ready for 10 s: it has failed permanently". For a workflow in
-progress, it is the status (``protocol.workflow_status``). Its ``do`` is the advice for an operator.
+progress, it is the status (``workflows.status``). Its ``do`` is the advice for an operator.
 All reads use this node's own state, without asking the leader.
 
 A queue is *unserved* if all of this is true:
@@ -20,19 +20,19 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
-from raftq.wire.forks import fork_command
 from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
+from raftq.wire.journal.forks import fork_command
 from raftq_cluster.backends.api import WorkerStatus
-from raftq_cluster.core.field_types import WORKFLOW, is_admitted, is_suspended, reason_code_of
+from raftq_cluster.core.field_types import WORKFLOW, is_started, is_suspended, reason_code_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of, state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.workflow_problems import CODE_MISMATCH_ADVICE
 from raftq_cluster.service.protocol.responses import task_document
-from raftq_cluster.service.protocol.workflow_status import status_text
-from raftq_cluster.service.protocol.workflows import waits_of
 from raftq_cluster.service.workers import host_of
+from raftq_cluster.service.workflows.rules import waits_of
+from raftq_cluster.service.workflows.status import status_text
 
 LONG_RUN_MS: Final = 10_000  # the reason mentions a task that has been running at least this long
 MAX_AWAITED: Final = 100  # how many of the tasks that a task waits for are examined
@@ -62,7 +62,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
         return Reason(code="busy", text="it is ready")
     (queue,) = queues
     limit = None
-    if queue.paused or not is_admitted(task.optional):  # only a pause holds back a wake-up
+    if queue.paused or not is_started(task.optional):  # only a pause holds back a wake-up
         limit = blocking_limit(queue, now_ms)
         limit = limit or await _blocking_group_limit(service, queue, task.group, now_ms)
     return limit or await _worker_reason(service, queue, now_ms)

@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import MsgspecError, Struct, field, json
 
-from raftq.wire import workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
+from raftq.wire.journal.entries import StuckReason
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
@@ -24,8 +24,8 @@ from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.error_groups import long_line
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
-from raftq_cluster.service.protocol.workflows import waits_of
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.workflows.rules import waits_of
 
 STUCK_MS: Final = 20_000  # during a rolling deploy, a worker with matching code turns up sooner
 MAX_ERRORS: Final = 1_000  # distinct errors examined, the most frequent first
@@ -47,7 +47,7 @@ class _JobValue(Struct):
 class _Stuck(NamedTuple):
     """The tasks of one error, which cannot continue."""
 
-    reason: workflows.StuckReason
+    reason: StuckReason
     tasks: int
     is_workflow: bool
 
@@ -94,7 +94,7 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
         # A job has no status, and neither has a workflow whose code is a job.
         if reason is None and reason_code_of(task.optional) == "incompatible":
             since = row.first if found else await _incompatible_since(node, task)
-            reason = workflows.StuckReason("code_changed", task.err.rpartition("; ")[0], since)
+            reason = StuckReason("code_changed", task.err.rpartition("; ")[0], since)
         if reason is not None:
             reason.since = max(0, min(reason.since, row.first))  # a client has written it
             found.append(_Stuck(reason, row.tasks, task.id in reasons))

@@ -22,7 +22,7 @@ from raftq.wire.events import OTHERS, Percentiles, QueueDurations
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.observability.time_histogram import TimeHistogram
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally
-from raftq_cluster.service.fair_lru import FairLru
+from raftq_cluster.service.quotas.fair_lru import FairLru
 
 QUARTER_MS: Final = 900_000
 QUARTERS: Final = 4

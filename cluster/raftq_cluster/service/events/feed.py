@@ -8,12 +8,12 @@ from operator import itemgetter
 from typing import Final, Literal, TypeAlias
 
 from raftq_cluster.core.events import CHANGED, Raw
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history.keeper import History
 from raftq_cluster.service.events.rates import WorkRates
 from raftq_cluster.service.events.reader_scheduler import ReaderScheduler
 from raftq_cluster.service.events.window import EventWindow
-from raftq_cluster.service.quotas import Quota
+from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.refusals import refusal_of
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
@@ -130,9 +130,9 @@ class EventFeed:
         if len(self.watches):
             self.watches.wake(events)
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+    def record_history(self, index: int, now_ms: int, marks: Sequence[HistoryEvent]) -> None:
         """Take the marks of the log entry ``index``."""
-        self._history.marked(index, now_ms, marks)
+        self._history.record_history(index, now_ms, marks)
 
     def logged(self, ids: Sequence[str]) -> None:
         """Take the ids of the tasks whose logs have grown."""

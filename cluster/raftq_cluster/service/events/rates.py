@@ -28,7 +28,7 @@ from raftq_cluster.service.events.failure_runs import FailureRun
 from raftq_cluster.service.events.releases import Period, update_periods
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
-from raftq_cluster.service.fair_lru import FairLru
+from raftq_cluster.service.quotas.fair_lru import FairLru
 
 STEP_MS: Final = 15_000
 STEPS: Final = 240  # steps in a series, which makes one hour

@@ -23,7 +23,7 @@ from raftq_cluster.core.permissions import EVERYWHERE, READ, Grants, allows, cov
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.statistics_view import StatisticsView
 from raftq_cluster.service.events.window import Cursor, Entry, mask_of
-from raftq_cluster.service.quotas import NO_TOKEN
+from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
 
 EVENTS_GONE: Final = "events_gone"
@@ -86,7 +86,7 @@ class EventView:
         now_ms: returns the log's time.
         latest_index: returns the index of the last log entry that is certainly committed.
         grants: the client's permissions; None: it can read everything.
-        tenant: the name of its token, see ``service.quotas``.
+        tenant: the name of its token, see ``service.quotas.tenants``.
     """
 
     def __init__(

@@ -25,7 +25,7 @@ from raftq.wire import jobs as api
 from raftq.wire.formats import Format
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.task_logs import LogsRequest
-from raftq.wire.workflow_api import WorkflowsRequest
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden

@@ -11,8 +11,8 @@ from msgspec import UNSET
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.command_line import command_line
+from raftq.wire.journal.entries import failed_child_refusal
 from raftq.wire.queues import SQS_PREFIX
-from raftq.wire.workflows import failed_child_refusal
 from raftq_cluster.core.tables.task_state import role_of, work_queue_of
 from raftq_cluster.service.protocol.jobs import without_outcome
 

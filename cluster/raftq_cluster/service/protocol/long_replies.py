@@ -13,7 +13,7 @@ from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Reservation
+from raftq_cluster.service.quotas.tenants import Reservation
 
 Row = TypeVar("Row")
 Converted = TypeVar("Converted")

@@ -10,7 +10,7 @@ from msgspec import MsgspecError, Raw, UnsetType, json
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, check_nesting, value_to_json
-from raftq.wire.workflows import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
+from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_queue, check_task_key

@@ -210,13 +210,13 @@ CREATE FUNCTION raftq.committed_since(seen pg_snapshot) RETURNS SETOF bytea LANG
         SELECT x FROM pg_snapshot_xip(seen) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
 $$;
 
--- Returns the next portion of the inbox, oldest first: up to "max_rows" rows, and about "max_bytes". Those are the rows
+-- Returns the next batch of the inbox, oldest first: up to "max_rows" rows, and about "max_bytes". Those are the rows
 -- committed since "seen", if it is given and they are few enough. Otherwise they are the rows with a key above
 -- "after_key" and up to "last_key". If there may be more, "next_last_key" is not NULL, and the two columns "next_…" are
 -- the arguments for the next call. The result has at least one row, so that the caller always gets the current snapshot.
 --
 -- LIMIT does not count invisible rows, of which an open transaction can cause any number. So a table that is much larger
--- than a portion is scanned in windows of insertion time, until "max_ms" have passed. A window spans one second, or 1/128
+-- than a batch is scanned in windows of insertion time, until "max_ms" have passed. A window spans one second, or 1/128
 -- of its age if that is more; so 2,300 of them reach back to 1970.
 --
 -- In this and the next functions, sequential and bitmap scans are disabled: a plan cached while a table was small would

@@ -35,7 +35,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
 from raftq_cluster.backends.raft.proposals.applier import Applier
-from raftq_cluster.backends.raft.values.loading import ValueLoader
+from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 

@@ -21,7 +21,6 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.log_entries import Member, Members, encode_members
-from raftq_cluster.backends.raft.membership.admission import removed_message, replaced_data_message
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,
     AdmitNotice,
@@ -40,6 +39,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     decode_response,
     encode,
 )
+from raftq_cluster.backends.raft.membership.peer_check import removed_message, replaced_data_message
 from raftq_cluster.backends.raft.membership.plans import (
     InitialCluster,
     JoinCluster,
@@ -260,7 +260,7 @@ class Bootstrap:
                         response.leader, JoinRequest(peer=self._new_node.peer)
                     )
                 if isinstance(response, JoinAccepted):
-                    return self._result_from_admission(response)
+                    return self._result_of_join(response)
                 if isinstance(response, JoinRefused):
                     raise StartError(f"--join: {response.why}")
                 reason = _retry_reason(response) or reason
@@ -268,7 +268,7 @@ class Bootstrap:
                 f"to join a cluster: {reason or '; '.join(self._failures.values())}"
             )
 
-    def _result_from_admission(self, response: JoinAccepted | AdmitNotice) -> BootstrapResult:
+    def _result_of_join(self, response: JoinAccepted | AdmitNotice) -> BootstrapResult:
         members = decode_member_list(response.members)
         member = configuration.find(members, self._new_node.node_id)
         if member is None or member.data_dir_id != self._new_node.data_dir_id:
@@ -310,7 +310,7 @@ class Bootstrap:
         if peer.cluster_id != notice.cluster_id:
             return JoinRefused(why="only a member of a cluster can add nodes to it")
         try:
-            result = self._result_from_admission(notice)
+            result = self._result_of_join(notice)
         except StartError as error:
             return JoinRefused(why=error.sentence)
         if not self._admitted.done():

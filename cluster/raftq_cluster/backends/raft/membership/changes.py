@@ -26,7 +26,7 @@ from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.log_entries import Member, config_command
-from raftq_cluster.backends.raft.membership.admission import old_version_message
+from raftq_cluster.backends.raft.membership.peer_check import old_version_message
 from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
 from raftq_cluster.core.rules import FIRST
 

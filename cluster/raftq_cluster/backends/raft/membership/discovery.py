@@ -5,7 +5,7 @@ the nodes that it knows for their member lists. Three things may have happened:
 
 1. This node was removed. Members do not connect to a removed node, so it learns that only by asking. It then stops.
 2. Nodes have joined, and one of them is the leader or needs this node's vote. This node must accept their connections,
-   so it keeps the newer lists for ``admission.known_peers``.
+   so it keeps the newer lists for ``peer_check.known_peers``.
 3. Members have moved. A hint is a member's address from outside the log: from ``--initial-cluster``, ``--join`` or a
    newer list. Hints can be out of date too, so each search ends by switching from the log's addresses to the hints, or
    back. The last choice stays while there is a leader. The handshake checks which node listens at an address.
@@ -19,7 +19,6 @@ from typing import Final
 
 from raftq_cluster.backends.raft.consensus.configuration import NO_CONFIGURATION, Configuration
 from raftq_cluster.backends.raft.log_entries import Members, decode_members
-from raftq_cluster.backends.raft.membership.admission import is_removed, removed_message
 from raftq_cluster.backends.raft.membership.identity import initial_members_of
 from raftq_cluster.backends.raft.membership.join_messages import (
     FormedNode,
@@ -27,6 +26,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     decode_response,
     encode,
 )
+from raftq_cluster.backends.raft.membership.peer_check import is_removed, removed_message
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster, Plan
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError

@@ -28,10 +28,10 @@ from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.data_dir import IDENTITY_NAME, DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageError
 from raftq_cluster.backends.raft.storage.files import Files
-from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.backends.raft.storage.value_inventory import Usage
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.raft.storage.wal import PagingLimits
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.config import StartError
 
@@ -90,7 +90,7 @@ def read_survivor(
                     state.machine, entries_to_replay(_commands_after(store, state.index), state)
                 ):
                     continue
-                return Survivor(identity, members, store.journal.memory.last_term, state, store)
+                return Survivor(identity, members, store.wal.memory.last_term, state, store)
     except PoisonEntryError as error:
         raise StartError(f"{error}; use raftqd recover {error.index} instead") from error
     except CorruptError as error:
@@ -100,9 +100,9 @@ def read_survivor(
 
 
 def _commands_after(store: Store, after: int) -> Iterator[tuple[int, bytes]]:
-    log = store.journal.memory
+    log = store.wal.memory
     for index in range(after + 1, log.last_index + 1):
-        yield index, store.journal.read(index)
+        yield index, store.wal.read(index)
 
 
 def entries_to_replay(commands: Iterable[tuple[int, bytes]], state: Applier) -> Iterator[Entry]:
@@ -177,7 +177,7 @@ def _write_store(
         except StorageError:
             writer.abort()
             raise
-        store.journal.reset_to(state.index, term)
+        store.wal.reset_to(state.index, term)
         store.hard_state.set(term, None)
     finally:
         store.close()

@@ -261,8 +261,8 @@ def _notify_events(
             listener.applied(index, machine.now_ms, applied.events)
         if applied.logged:
             listener.logged(applied.logged)
-        if applied.marks:
-            listener.marked(index, machine.now_ms, applied.marks)
+        if applied.history:
+            listener.record_history(index, machine.now_ms, applied.history)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
         _log.exception("the event listener raised an exception")
 

@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.backends.raft.storage.value_inventory import Usage
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.values import references
 from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES
 
@@ -112,7 +112,7 @@ class Compactor:
         needed_from: Callable[[], int | None] = _no_entries_needed,
     ) -> None:
         self._store = store
-        self._journal = store.journal
+        self._wal = store.wal
         self._applier = applier
         self._fail = fail
         self._limits = limits
@@ -126,7 +126,7 @@ class Compactor:
         self._last_value_bytes = self._value_bytes()  # the bytes of task values that it holds
         self._last_estimate_bytes = sys.maxsize  # its ``_transfer_bytes``; unknown after a restart
         # The size of the entries that it covers and that are still in the log.
-        log = store.journal.memory
+        log = store.wal.memory
         self._kept_bytes = sum(log.sizes(log.first_index, applier.index + 1))
         self._estimate_factor = 1.0  # real size / estimated size; see ``MIN_CALIBRATION_BYTES``
 
@@ -183,10 +183,10 @@ class Compactor:
 
     def discard_log(self, index: int) -> None:
         """Discard the entries up to ``index`` that the last snapshot covers, unless a follower still needs one."""
-        log, needed = self._journal.memory, self._needed_from()
+        log, needed = self._wal.memory, self._needed_from()
         index = max(min(index, self._last_index), log.base_index)
         if not self._is_suspended and (needed is None or needed > index):
-            self._journal.compact_before(index + 1)
+            self._wal.compact_before(index + 1)
             self._kept_bytes = sum(log.sizes(log.first_index, max(index, self._last_index) + 1))
 
     def tick(self, disk_free_bytes: int) -> None:
@@ -221,7 +221,7 @@ class Compactor:
         return self._is_disk_low or needed is None or needed > self._last_index
 
     def _start_deleting(self) -> None:
-        delete_segments = self._journal.collect()
+        delete_segments = self._wal.collect()
         if delete_segments is not None or self._store.inventory.deletable():
             self._task = asyncio.create_task(self._guard(lambda: self._delete(delete_segments)))
 
@@ -312,7 +312,7 @@ class Compactor:
 
     def _is_segment_needed_back(self, index: int) -> bool:
         """Return whether the log is about to take the next snapshot's space, and has a full segment up to ``index``."""
-        end = self._journal.oldest_segment_end() if self._is_disk_exhausted else None
+        end = self._wal.oldest_segment_end() if self._is_disk_exhausted else None
         return end is not None and end <= index
 
     def _bytes_lagging(self) -> int:
@@ -324,7 +324,7 @@ class Compactor:
 
     def _log_bytes(self) -> int:
         """Return the size of the log entries since the last snapshot."""
-        return self._journal.memory.data_bytes - self._kept_bytes
+        return self._wal.memory.data_bytes - self._kept_bytes
 
     def _value_bytes(self) -> int:
         """Return the size of the values that a snapshot would hold, because they are in memory."""
@@ -379,12 +379,12 @@ class Compactor:
     async def _take_snapshot(self) -> None:
         """Write a snapshot of the current state, then trim the log and delete older snapshots."""
         # ``tick`` gets no turn to delete files while snapshots follow each other.
-        await self._delete(self._journal.collect())
+        await self._delete(self._wal.collect())
         applier = self._applier
         if applier.poison is not None:  # a restart would load the half changed state, and diverge
             return
         started_s, awaited = _now_s(), self._awaited
-        index, term = applier.index, self._journal.memory.term_at(applier.index)
+        index, term = applier.index, self._wal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
         transfer_bytes, operations = self._transfer_bytes(), applier.operations
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
@@ -448,18 +448,16 @@ class Compactor:
 
     def _trim_log(self, index: int, lowest: int = 0) -> None:
         """Delete the entries up to ``index``, except the newest and those that lagging followers need, from ``lowest`` on."""
-        journal, limits = self._journal, self._limits
+        wal, limits = self._wal, self._limits
         if self._is_segment_needed_back(index):
-            lowest = max(lowest, (journal.oldest_segment_end() or 0) + 1)
+            lowest = max(lowest, (wal.oldest_segment_end() or 0) + 1)
         needed = self._needed_from()
         # How many of the entries up to ``index`` the slowest follower still needs.
         lagging = 0 if needed is None else min(max(0, index + 1 - needed), MAX_ENTRIES_LAGGING)
         # The lowest log index that could be kept, if there were no limits on bytes.
-        lowest = max(
-            lowest, journal.memory.first_index, index + 1 - max(limits.entries_kept, lagging)
-        )
+        lowest = max(lowest, wal.memory.first_index, index + 1 - max(limits.entries_kept, lagging))
         # ``totals[n]`` is the size of the newest n + 1 entries.
-        totals = list(accumulate(reversed(journal.memory.sizes(lowest, index + 1))))
+        totals = list(accumulate(reversed(wal.memory.sizes(lowest, index + 1))))
         stored_bytes = self._applier.machine.stored_bytes
         state_bytes = 0 if self._is_disk_low else self._last_bytes + stored_bytes
         bytes_lagging = max(self._bytes_lagging(), limits.lagging_ratio * state_bytes)
@@ -469,7 +467,7 @@ class Compactor:
             min(limits.entries_kept, bisect_right(totals, limits.bytes_kept)),
             min(lagging, bisect_right(totals, bytes_lagging)),
         )
-        journal.compact_before(index + 1 - kept)
+        wal.compact_before(index + 1 - kept)
         self._kept_bytes = totals[kept - 1] if kept else 0
 
 

@@ -10,7 +10,7 @@ from typing import Final
 from raftq_cluster.backends.raft.snapshots.recovery import read_snapshot_meta
 from raftq_cluster.backends.raft.storage.records import MAX_ENTRY_BYTES
 from raftq_cluster.backends.raft.storage.value_files import ValueBatch, ValueFiles
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import Formats

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from raftq_cluster.backends.raft.log_entries import decode_snapshot_meta
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotReader
-from raftq_cluster.backends.raft.values import references
 from raftq_cluster.backends.raft.values.reader import ValueReader
-from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.backends.values import references
+from raftq_cluster.backends.values.references import Reference
 from raftq_cluster.codec.formats import Formats
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.task_logs import describe_value

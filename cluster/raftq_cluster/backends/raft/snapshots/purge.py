@@ -54,16 +54,14 @@ class Purger:
 
     async def purge(self) -> None:
         """See ``Backend.purge``."""
-        journal, inventory = self._store.journal, self._store.inventory
+        wal, inventory = self._store.wal, self._store.inventory
         # Deeper in the reserve, the new segment could take the space of the snapshot that must free the old one.
         await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
-            segment, last_index = journal.begin_segment(), journal.memory.last_index
+            segment, last_index = wal.begin_segment(), wal.memory.last_index
             self._wake()
             # Another leader may truncate the entries that are not committed yet.
-            await self._until(
-                lambda: self._applier.index >= min(last_index, journal.memory.last_index)
-            )
+            await self._until(lambda: self._applier.index >= min(last_index, wal.memory.last_index))
             files = await self._free_value_files(last_index)
             await self._until(lambda: self._discard_log(segment, last_index))
         except StorageError as error:
@@ -111,7 +109,7 @@ class Purger:
         """Try to discard the entries up to an index. Return whether the segments before ``segment`` are deleted."""
         self._compactor.discard_log(last_index)
         self._wake()
-        return self._store.journal.oldest_file() >= segment
+        return self._store.wal.oldest_file() >= segment
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():

@@ -204,7 +204,7 @@ class SnapshotReceiver:
         """
         inventory, receivable_bytes = self._store.inventory, self._snapshots.receivable_bytes()
         # The disk must not be full again afterwards, when the old snapshot and log are deleted too.
-        old_bytes = self._taker.last_bytes + self._store.journal.memory.data_bytes
+        old_bytes = self._taker.last_bytes + self._store.wal.memory.data_bytes
         spare_bytes = max(0, self._reserve_bytes - old_bytes)
         afterwards_bytes = receivable_bytes + inventory.total_bytes - spare_bytes
         # On disk, a snapshot takes more than its size: values have headers, and files take whole blocks.

@@ -22,7 +22,7 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotReader
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.backends.raft.storage.value_inventory import Usage, ValueInventory
-from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS, Format, Formats
 from raftq_cluster.codec.snapshots import encode_chunk
@@ -54,7 +54,7 @@ def recover(
     """
     reader = store.snapshots.latest()
     if reader is None:
-        if store.journal.memory.last_index:
+        if store.wal.memory.last_index:
             raise StartError("the data directory has a log, but the snapshot before it is gone")
         _write_first_snapshot(store, first_members)
         reader = store.snapshots.latest()
@@ -139,16 +139,16 @@ def read_snapshot_meta(meta: bytes, formats: Formats) -> tuple[tuple[Member, ...
 
 def _pin_config_entries(store: Store) -> None:
     """Keep the member lists and formats of the log in memory, because they take effect before they are applied."""
-    log = store.journal.memory
+    log = store.wal.memory
     for index in range(log.first_index, log.last_index + 1):
         if log.kind_at(index) in {log_entries.CONFIG, log_entries.FORMAT}:
-            store.journal.pin(index)
+            store.wal.pin(index)
 
 
 def _check_formats(store: Store, applier: Applier) -> None:
     """Refuse a log that switches to an unknown format, so that the start fails before the engine is built."""
     max_format = max(applier.formats)
-    log = store.journal.memory
+    log = store.wal.memory
     for index in range(applier.index + 1, log.last_index + 1):
         if log.kind_at(index) == log_entries.FORMAT:
             log_format = log_entries.decode_format(log.entry(index)[1])
@@ -158,9 +158,9 @@ def _check_formats(store: Store, applier: Applier) -> None:
 
 def _current_members(store: Store, applier: Applier) -> tuple[Member, ...]:
     """Return the last member list, from the log or else from the snapshot, without the banned nodes."""
-    journal = store.journal
-    for index in range(journal.memory.last_index, applier.index, -1):
-        if journal.memory.kind_at(index) == log_entries.CONFIG:
-            _, command = journal.memory.entry(index)
+    wal = store.wal
+    for index in range(wal.memory.last_index, applier.index, -1):
+        if wal.memory.kind_at(index) == log_entries.CONFIG:
+            _, command = wal.memory.entry(index)
             return Configuration.of(decode_members(command[1:]), index).members
     return Configuration.of(applier.members, applier.index).members

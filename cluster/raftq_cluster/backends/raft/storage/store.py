@@ -1,4 +1,4 @@
-"""Everything that a node keeps on disk: its hard state (term and vote), its log (the journal) and its snapshots.
+"""Everything that a node keeps on disk: its hard state (term and vote), its log (the WAL) and its snapshots.
 
 ``Store`` opens the three, checks that they are consistent, and makes changes of hard state and log durable. A sync
 would block the event loop, so it has three steps:
@@ -25,14 +25,14 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.files import File, Files
 from raftq_cluster.backends.raft.storage.hard_state import HARD_STATE_NAME, HardStateFile
-from raftq_cluster.backends.raft.storage.journal import NO_PAGING, Journal, PagingLimits
 from raftq_cluster.backends.raft.storage.runners import Runner
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES, LogDirectory
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotStore
 from raftq_cluster.backends.raft.storage.value_files import ValueFiles
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
+from raftq_cluster.backends.raft.storage.wal import NO_PAGING, PagingLimits, WriteAheadLog
 
-JOURNAL_DIRECTORY: Final = "journal"
+WAL_DIRECTORY: Final = "journal"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 VALUE_DIRECTORY: Final = "values"
 
@@ -65,13 +65,13 @@ class Store:
         self,
         files: Files,
         hard_state: HardStateFile,
-        journal: Journal,
+        wal: WriteAheadLog,
         snapshots: SnapshotStore,
         values: ValueFiles,
     ) -> None:
         self._files = files
         self.hard_state = hard_state
-        self.journal = journal
+        self.wal = wal
         self.snapshots = snapshots
         self.values = values
         self.inventory = ValueInventory()
@@ -98,12 +98,12 @@ class Store:
             StorageFullError: there is no space to create an empty store.
             StorageFailedError: the disk has failed.
         """
-        for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY, VALUE_DIRECTORY):
+        for name in (WAL_DIRECTORY, SNAPSHOT_DIRECTORY, VALUE_DIRECTORY):
             files.make_directory(directory / name)
         take_write_number = count(1).__next__
         hard_state = _open_hard_state(files, directory, identity, take_write_number)
-        journal = Journal.open(
-            LogDirectory(files, directory / JOURNAL_DIRECTORY, identity),
+        wal = WriteAheadLog.open(
+            LogDirectory(files, directory / WAL_DIRECTORY, identity),
             take_write_number,
             may_create=hard_state.term == 0,  # a node that has had a term has had a log
             segment_bytes=segment_bytes,
@@ -111,7 +111,7 @@ class Store:
         )
         snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY, segment_bytes)
         store = cls(
-            files, hard_state, journal, snapshots, ValueFiles(files, directory / VALUE_DIRECTORY)
+            files, hard_state, wal, snapshots, ValueFiles(files, directory / VALUE_DIRECTORY)
         )
         store._reconcile(directory)
         return store
@@ -121,28 +121,30 @@ class Store:
 
         A crash while a leader's snapshot is installed leaves such a log. A gap between the two is corruption.
         """
-        journal = self.journal
+        wal = self.wal
         index = term = 0
         if reader := self.snapshots.latest():
             index, term = reader.info.index, reader.info.term
             reader.close()
-        if journal.memory.base_index > index:
-            reason = f"the log starts after {journal.memory.base_index}, the newest snapshot ends at {index}"
+        if wal.memory.base_index > index:
+            reason = (
+                f"the log starts after {wal.memory.base_index}, the newest snapshot ends at {index}"
+            )
             raise CorruptError(directory, 0, reason)
-        if index > journal.memory.last_index or journal.memory.term_at(index) != term:
-            journal.reset_to(index, term)
+        if index > wal.memory.last_index or wal.memory.term_at(index) != term:
+            wal.reset_to(index, term)
             self._sync()
         self.snapshots.prune()
 
     @property
     def last_number(self) -> int:
         """The write number of the last change to the log or the vote."""
-        return max(self.journal.last_number, self.hard_state.number)
+        return max(self.wal.last_number, self.hard_state.number)
 
     @property
     def dirty(self) -> bool:
         """Whether any change has not been synced yet."""
-        return self.last_number > self.durable_number or self.journal.dirty
+        return self.last_number > self.durable_number or self.wal.dirty
 
     def begin_sync(self) -> SyncPlan:
         """Write all buffered changes and return the plan for syncing them, hard state first. One sync at a time.
@@ -153,7 +155,7 @@ class Store:
         """
         self._syncs_hard_state = self.hard_state.number > self.durable_number
         hard_state_file = self.hard_state.begin_sync() if self._syncs_hard_state else None
-        files, directories = self.journal.begin_sync()
+        files, directories = self.wal.begin_sync()
         if hard_state_file is not None:
             files = (hard_state_file, *files)
         return SyncPlan(self.last_number, files, directories, self._files)
@@ -162,12 +164,12 @@ class Store:
         """Record that ``plan`` has run, so that its writes count as durable. Changes since ``begin_sync`` do not."""
         if self._syncs_hard_state:
             self.hard_state.end_sync()
-        self.journal.end_sync(plan.number)
+        self.wal.end_sync(plan.number)
         self.durable_number = plan.number
 
     def fail(self, error: StorageFailedError) -> None:
-        """Record that a sync has failed. The journal refuses every change from now on."""
-        self.journal.fail(error)
+        """Record that a sync has failed. The WAL refuses every change from now on."""
+        self.wal.fail(error)
 
     def close(self) -> None:
         """Sync everything and close the files. No sync may be running."""
@@ -175,10 +177,10 @@ class Store:
             # Errors can be ignored, because the node has not acknowledged any of these writes.
             self._sync()
             # Record that the log is synced up to here, so that the next start can tell damage from a torn write.
-            self.journal.mark()
+            self.wal.mark()
             self._sync()
         self.hard_state.close()
-        self.journal.close()
+        self.wal.close()
         self.values.close()
 
     def _sync(self) -> None:
@@ -202,17 +204,17 @@ class DurableLog:
         """How many seconds the last completed sync took."""
         self.on_synced: Callable[[], None] = lambda: None
         """Called after each successful sync, before the engine is told."""
-        self._journal = journal = store.journal
+        self._wal = wal = store.wal
         self._runner = runner
-        self.memory = journal.memory
-        self.append = journal.append
-        self.reserve = journal.reserve
-        self.reset_to = journal.reset_to
-        self.truncate_from = journal.truncate_from
+        self.memory = wal.memory
+        self.append = wal.append
+        self.reserve = wal.reserve
+        self.reset_to = wal.reset_to
+        self.truncate_from = wal.truncate_from
 
     @property
     def durable_index(self) -> int:
-        return self._journal.durable_index
+        return self._wal.durable_index
 
     @property
     def term(self) -> int:
@@ -269,7 +271,7 @@ def _open_hard_state(
     """Open the hard state. Create it only if the directory has no log and no snapshots."""
     if HARD_STATE_NAME in files.names(directory):
         return HardStateFile.open(files, directory, identity, take_write_number)
-    for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY, VALUE_DIRECTORY):
+    for name in (WAL_DIRECTORY, SNAPSHOT_DIRECTORY, VALUE_DIRECTORY):
         if files.names(directory / name):
             reason = f"the term and vote are gone, although the {name} directory is not empty"
             raise CorruptError(directory / HARD_STATE_NAME, 0, reason)

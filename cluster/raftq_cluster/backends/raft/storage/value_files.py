@@ -22,6 +22,7 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFailedError,
 )
 from raftq_cluster.backends.raft.storage.files import File, Files
+from raftq_cluster.backends.values.references import is_value_of
 from raftq_cluster.core.stored_value import Stored
 
 # A file ends with the value that reaches this size. Small files are freed sooner, and take less memory to write.
@@ -65,12 +66,6 @@ class ValueRecord(NamedTuple):
 def head_bytes(id_: str) -> int:
     """Return how many bytes precede the value of a task in its record."""
     return _HEAD.size + len(id_.encode())
-
-
-def is_value_of(stored: Stored, value: bytes) -> bool:
-    """Return whether bytes have the length and the CRC that a reference expects."""
-    _, _, crc, size = stored.location()
-    return len(value) == size and crc32(value) == crc
 
 
 class ValueFiles:

@@ -8,7 +8,7 @@ A member's connection begins with a handshake, in which both nodes send a ``Peer
 checks the other one in four steps. For the last three it asks its ``PeerCallbacks``:
 
 1. ``Trust.authenticate``: does the peer have a valid certificate or the cluster secret?
-2. ``check_admission``: is the peer a member of this cluster?
+2. ``check_membership``: is the peer a member of this cluster?
 3. ``check_version``: can the peer read this cluster's log format?
 4. ``check_rollback``: was the peer rolled back, that is, started on an older copy of its data directory?
 
@@ -57,7 +57,7 @@ class PeerCallbacks(Protocol):
         """Return this node's current identity."""
         ...
 
-    def check_admission(self, peer: PeerIdentity) -> str:
+    def check_membership(self, peer: PeerIdentity) -> str:
         """Return why ``peer`` may not connect as a member, or "" if it may."""
         ...
 

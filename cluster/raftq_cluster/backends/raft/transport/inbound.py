@@ -242,7 +242,7 @@ class InboundConnection(asyncio.Protocol):
             raise PeerError(refusal)
         if hello.purpose == PEER:
             callbacks = self._network.callbacks
-            refusal = callbacks.check_admission(hello.identity) or self._network.check_running(
+            refusal = callbacks.check_membership(hello.identity) or self._network.check_running(
                 hello
             )
             if refusal:

@@ -186,7 +186,7 @@ class PeerNetwork:
 
     def _is_admitted(self, connection: InboundConnection) -> bool:
         # ``admit`` returns the reason for a refusal, so "" means that the peer is admitted.
-        return connection.identity is not None and not self.callbacks.check_admission(
+        return connection.identity is not None and not self.callbacks.check_membership(
             connection.identity
         )
 

@@ -7,19 +7,17 @@ listed in ``damaged`` and requested again every ``RETRY_TICKS``, until it is rep
 
 import asyncio
 import logging
-from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.store import Store
-from raftq_cluster.backends.raft.storage.value_files import is_value_of
-from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.backends.values.references import Reference, is_value_of
+from raftq_cluster.backends.values.source import Loaded, Result, ValueSource
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
@@ -28,66 +26,14 @@ MAX_CACHED_BYTES: Final = 1 << 20  # read on the event loop in one call: about a
 # Without a free file descriptor, a read is tried this often, with this delay.
 DESCRIPTOR_TRIES: Final = 100
 DESCRIPTOR_RETRY_S: Final = 0.1
-MAX_DAMAGED: Final = 10_000  # ids that are remembered
 RETRY_TICKS: Final = 10
 MAX_RETRIED: Final = 32  # values per retry, which are all in memory at once
 
-Loaded: TypeAlias = dict[Stored, bytes]  # lacks the values that could not be read
 Fetch: TypeAlias = Callable[[Sequence[Reference]], Awaitable[Loaded]]
-Result = TypeVar("Result")
 
 
 async def _no_peers(_references: Sequence[Reference]) -> Loaded:
     return {}
-
-
-class ValueSource(ABC):
-    """Where a ``ValueLoader`` reads the values of the state that ``machine`` returns: in files, or in PostgreSQL."""
-
-    def __init__(self, machine: Callable[[], Machine]) -> None:
-        self._machine = machine
-        self.damaged: dict[str, Stored] = {}
-        """The values that are damaged and not repaired, by the id of their task or chunk."""
-
-    @abstractmethod
-    def has_references(self) -> bool:
-        """Return False only if no outcome or result can contain a reference."""
-
-    @abstractmethod
-    def held(self, *, includes_future: bool = False) -> AbstractContextManager[None]:
-        """Keep the values that are in use now readable, and with ``includes_future`` later ones too."""
-
-    @abstractmethod
-    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run ``work`` as a task that ``close`` waits for. The values that are in use now stay until it ends."""
-
-    @abstractmethod
-    async def read(self, references: Sequence[Reference]) -> Loaded:
-        """Return all values that can be read."""
-
-    def read_cached(self, _references: Sequence[Reference], /) -> Loaded:
-        """Return those values that are available without waiting."""
-        return {}
-
-    def is_current(self, id_: str, stored: Stored) -> bool:
-        """Return whether a task or chunk still exists and has this reference."""
-        holder = self._machine().holder(id_)
-        value = None if holder is None else holder.value
-        return isinstance(value, Stored) and value.packed == stored.packed
-
-    def is_damaged(self, id_: str, stored: Stored) -> bool:
-        """Return whether a value that ``read`` has not returned is damaged, and its task still has it."""
-        is_listed = id_ in self.damaged or len(self.damaged) >= MAX_DAMAGED
-        return is_listed and self.is_current(id_, stored)
-
-    def _note_damaged(self, id_: str, stored: Stored, error: object) -> None:
-        is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
-        if is_new and self.is_current(id_, stored):
-            self.damaged[id_] = stored
-            _log.error("%s cannot be read: %s", describe_value(id_), error)
-
-    def forget_unused(self) -> None:
-        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}
 
 
 class ValueReader(ValueSource):

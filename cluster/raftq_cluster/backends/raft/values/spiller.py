@@ -8,12 +8,14 @@ by a reference, or back, does not change the state. The chunks of logs are treat
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.store import Store
-from raftq_cluster.backends.raft.storage.value_files import ValueRecord, is_value_of
+from raftq_cluster.backends.raft.storage.value_files import ValueRecord
+from raftq_cluster.backends.values.references import is_value_of
+from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.offered_values import Holder
@@ -22,14 +24,6 @@ _log: Final = logging.getLogger(__name__)
 
 SLICE_VALUES: Final = 200  # values that are handled before other callbacks get to run
 MAX_BATCHES_BEHIND: Final = 3  # applying pauses while more than this many batches wait for the disk
-
-
-class SpillLimits(NamedTuple):
-    """Which values go to disk, and when. Nodes of one cluster need not agree on this."""
-
-    min_value_bytes: int = 512  # a reference takes about 100 bytes of memory
-    young_bytes: int = 8 << 20  # the newest large values, which stay in memory
-    batch_bytes: int = 2 << 20  # writing begins when this much is older
 
 
 class Spiller:

@@ -1,0 +1,88 @@
+"""``raftq cancel``: cancel tasks, even if a worker holds them."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.error_messages import NOTHING, OK, USAGE
+from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
+from raftq.cli.job_search import ACTIVE_STATES, filter_options, spelled_path
+from raftq.cli.suggestions import warn_if_unknown_path
+
+if TYPE_CHECKING:
+    from raftq import Client
+    from raftq.wire.jobs import CancelRequest, StateFilter
+
+
+@click.command(
+    "cancel",
+    cls=Subcommand,
+    examples=(
+        "raftq cancel 4x2k9f01",
+        "raftq cancel /shop/report --state scheduled --dry-run",
+        "raftq cancel /shop --group acme",
+        "raftq cancel /shop --all",
+    ),
+)
+@click.argument("args", nargs=-1, required=True, metavar="ID... | PATH")
+@click.option(
+    "--all", "everything", is_flag=True, help="All unfinished jobs of an app or function."
+)
+@filter_options(ACTIVE_STATES)
+@dry_run_option
+@yes_option
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation,
+    args: tuple[str, ...],
+    state: "StateFilter | None",
+    group: str | None,
+    *,
+    everything: bool,
+) -> int:
+    """Cancel tasks by their ids, or the jobs of an app or function, even while a worker runs them.
+
+    The worker notices when it next renews the lease, and stops the work. A synchronous function can only be stopped
+    while it runs Python code, so a blocking call in a library finishes first. Completed work is not rolled back.
+
+    A job is kept as cancelled, and the jobs that need its success are cancelled too. A workflow first finishes its running
+    steps, and runs its compensations. Any other task is deleted if a worker holds it, or if its queue is not named
+    APP/FUNCTION.
+    """
+    from raftq.cli.job_actions import Tally
+    from raftq.wire.jobs import CHANGED, CancelRequest
+
+    if (everything or state or group) and len(args) > 1:
+        raise click.UsageError("Name one app or function with --all, --state or --group.")
+    tally, request = Tally(), CancelRequest(ids=list(args), dry_run=invocation.dry_run)
+    with invocation.client() as client:
+        if everything or state or group:
+            request.ids, request.path = [], spelled_path(client, args[0])
+            request.state, request.group = state or "", group or ""
+            _confirm(invocation, client, request)
+        tally.run(invocation, client, request)
+        if not tally.outcomes:
+            warn_if_unknown_path(invocation, client, args[0])
+    if tally.outcomes["refused"]:
+        return USAGE
+    return OK if tally.outcomes.keys() & CHANGED else NOTHING
+
+
+def _confirm(invocation: Invocation, client: "Client", request: "CancelRequest") -> None:
+    """Count the jobs, ask for confirmation, and exclude from the request those that are enqueued meanwhile."""
+    from msgspec.structs import replace
+
+    from raftq.cli.job_actions import Tally
+    from raftq.wire.jobs import CHANGED
+
+    if invocation.dry_run or invocation.yes:
+        return
+    preview = Tally()
+    preview.send(client, replace(request, dry_run=True))
+    if count := sum(preview.outcomes[outcome] for outcome in CHANGED):
+        invocation.confirm(
+            f"Cancel {'1 job' if count == 1 else f'{count} jobs'} of {request.path}?"
+        )
+    request.before = preview.before

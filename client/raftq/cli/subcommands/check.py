@@ -1,0 +1,358 @@
+"""``raftq check``: report the cluster's health to a monitoring system, as a status line, details and an exit code.
+
+Most findings come from the nodes, which report the same problems to the dashboard and to Prometheus. This command also
+checks what only a client can see: that the nodes in its URL are one cluster, and that the cluster's time matches the
+local clock. The exit codes are those of Nagios: 0 OK, 1 warning, 2 critical, 3 unknown.
+
+With ``--against``, the command checks something else and reports it in the same form: whether new code can continue the
+unfinished jobs (see ``replay_check``).
+"""
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from copy import copy
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.option_types import DURATION
+from raftq.errors import RaftqError, UntrustedCertificate
+from raftq.wire.durations import format_duration
+
+if TYPE_CHECKING:
+    from raftq import Client
+    from raftq.wire.diagnosis import Problem
+    from raftq.wire.membership import ClusterReply
+    from raftq.wire.queues import Queue
+
+OK: Final = 0
+WARNING: Final = 1
+CRITICAL: Final = 2
+UNKNOWN: Final = 3
+_STATUS_NAMES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
+TIMEOUT_S: Final = 2.0  # short, because monitoring systems time out quickly and check again soon
+_MAX_QUEUES: Final = 100_000
+MAX_CLOCK_OFFSET_MS: Final = 10_000  # warn if the cluster's time and the local clock differ by more
+# The most problems to list, because monitoring systems truncate long output.
+MAX_FINDINGS: Final = 10
+_SEVERITIES: Final = {"critical": CRITICAL, "warning": WARNING}
+
+
+class Finding(NamedTuple):
+    """One problem, with its severity, the suggested next step, and sentences that explain it."""
+
+    severity: int
+    message: str
+    next_step: str = ""
+    details: tuple[str, ...] = ()
+
+
+class Report(NamedTuple):
+    """The result of a check."""
+
+    findings: list[Finding]
+    summary: str = ""  # printed if there are no findings
+    has_leader: bool = True  # False if the queried node knows no leader
+
+
+class Thresholds(TypedDict):
+    """The thresholds from the options: ``max_*`` for critical, ``warn_*`` for a warning."""
+
+    max_ready: int | None
+    max_ready_age: float | None
+    warn_ready: int | None
+    warn_ready_age: float | None
+
+
+class CheckSubcommand(Subcommand):
+    """Exits with 3 (unknown) after a usage error, so that a monitoring system does not report an outage."""
+
+    def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
+        """Parse the arguments, and give usage errors the exit code ``UNKNOWN``."""
+        try:
+            return super().make_context(*args, **kwargs)
+        except click.UsageError as error:
+            error.exit_code = UNKNOWN  # type: ignore[misc] # overrides the class attribute
+            raise
+
+
+@click.command(
+    "check",
+    cls=CheckSubcommand,
+    examples=(
+        "raftq check",
+        "raftq check --queue emails --max-ready-age 5m --warn-ready 1000",
+        "raftq check --against shop",
+    ),
+)
+@click.option(
+    "--queue",
+    "queues",
+    multiple=True,
+    metavar="QUEUE",
+    help="Ignore the problems of other queues; repeatable.",
+)
+@click.option(
+    "--max-ready", type=click.IntRange(0), help="Critical if more tasks than this are ready."
+)
+@click.option(
+    "--max-ready-age", type=DURATION, help="Critical if a task has been ready for longer than this."
+)
+@click.option(
+    "--warn-ready", type=click.IntRange(0), help="Warning if more tasks than this are ready."
+)
+@click.option(
+    "--warn-ready-age", type=DURATION, help="Warning if a task has been ready for longer than this."
+)
+@click.option(
+    "--against",
+    "modules",
+    multiple=True,
+    metavar="MODULE",
+    help="Before a deploy: only check that this new code can resume the unfinished jobs and workflows."
+    " Workflows are replayed, but no step runs. Repeatable.",
+)
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation,
+    queues: tuple[str, ...],
+    modules: tuple[str, ...],
+    **thresholds: Unpack[Thresholds],
+) -> int:
+    """Print a status line and each problem, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown).
+
+    Critical: no node responds within 2 s (--timeout), writes are impossible, the last worker of a queue has exited
+    while tasks wait, the URL names nodes of different clusters, or a --max limit is exceeded. Warning: everything else
+    that the dashboard shows as needing attention, or a --warn limit is exceeded. Each problem comes with its next
+    step. The limits apply to a dead-letter queue (QUEUE/err) only if --queue names it. If the nodes wait for 'raftq
+    cluster upgrade', the line says so, but without a warning.
+    """
+    if modules and (queues or any(limit is not None for limit in thresholds.values())):
+        mistake = Finding(UNKNOWN, "--against checks only code: leave out --queue and the limits")
+        return _print_report(Report([mistake]))
+    try:
+        if modules:
+            report = _check_code(invocation, modules)
+        else:
+            report = _check_with_fallback(invocation, queues, thresholds)
+            report.findings.extend(_check_url(invocation, tuple(report.findings)))
+    except Exception as error:  # noqa: BLE001 - the monitoring system always needs a status line
+        # Only a RaftqError says something about the cluster.
+        severity = CRITICAL if isinstance(error, RaftqError) else UNKNOWN
+        report = Report([Finding(severity, str(error))])
+    return _print_report(report)
+
+
+def _print_report(report: Report) -> int:
+    """Print a status line with the worst finding or the summary, then a block for each finding. Return the exit code."""
+    unique: dict[tuple[str, ...], Finding] = {}  # several nodes may report the same problem
+    for finding in report.findings:
+        unique.setdefault((finding.message.casefold(), *finding.details), finding)
+    # The sort is stable, so the node's order of urgency remains.
+    worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:MAX_FINDINGS]
+    if not worst:
+        click.echo(f"OK: {report.summary}")
+        return OK
+    if len(worst) == 1:
+        click.echo(_block(worst[0]))
+        return worst[0].severity
+    first, unlisted = worst[0], len(unique) - len(worst)
+    click.echo(f"{_STATUS_NAMES[first.severity]}: {len(unique)} problems. Worst: {first.message}")
+    for finding in worst:
+        click.echo(f"\n{_block(finding)}")
+    if unlisted:
+        click.echo(f"\nand {unlisted} more")
+    return first.severity
+
+
+def _block(finding: Finding) -> str:
+    lines = [f"{_STATUS_NAMES[finding.severity]}: {finding.message}", *finding.details]
+    return "\n  ".join([*lines, f"next: {finding.next_step}"] if finding.next_step else lines)
+
+
+def _check_with_fallback(
+    invocation: Invocation, queues: tuple[str, ...], thresholds: Thresholds
+) -> Report:
+    """Check the cluster. If the node that responds fails or has no leader, try each node in the URL on its own.
+
+    One bad or isolated node does not mean that the cluster is down. If another node works, the failure is a warning.
+    """
+
+    def check_at(nodes: Invocation) -> Report:
+        with nodes.client(default_timeout_s=TIMEOUT_S) as client:
+            return _check_cluster(client, queues, thresholds)
+
+    failures = []
+    reports = []
+    try:
+        reports.append(check_at(invocation))
+    except RaftqError as error:
+        failures.append(error)
+    for single_node in _nodes_in_url(invocation).values():
+        if not any(report.has_leader for report in reports):
+            with suppress(RaftqError):
+                reports.append(check_at(single_node))
+    if not reports:
+        raise failures[0]
+    report = max(reports, key=lambda report: report.has_leader)
+    report.findings.extend(Finding(WARNING, str(failure)) for failure in failures)
+    return report
+
+
+def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresholds) -> Report:
+    """Check what the nodes report, the cluster's time, and the thresholds of the queues."""
+    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX
+
+    cluster = client.cluster()
+    local_ms = wall_clock_ms()
+    findings = [
+        _finding(problem, local_ms)
+        for problem in client.problems(*queues)
+        if problem.severity in _SEVERITIES
+    ]
+    if not cluster.leader:
+        findings = findings or [Finding(CRITICAL, "no leader is known")]
+        is_down = any(finding.severity == CRITICAL for finding in findings)
+        if not is_down and any(limit is not None for limit in thresholds.values()):
+            unchecked = f"the limits were not checked, because {cluster.node} has no leader"
+            findings.append(Finding(UNKNOWN, unchecked))
+        return Report(findings, has_leader=False)
+    try:
+        stats = client.queues(exact=list(queues), limit=_MAX_QUEUES)
+        cluster_ms = client.time()
+    except RaftqError as error:
+        # A finding, such as a stalled disk on this node, may explain the error. The error is then only a warning.
+        return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
+    findings += _check_time(cluster_ms)
+    # Failed tasks stay until an operator handles them, so dead-letter queues count only if --queue names them.
+    checked = [
+        queue for queue in stats if queues or not queue.name.endswith(DEAD_LETTER_QUEUE_SUFFIX)
+    ]
+    for queue in checked:
+        findings += _check_queue(queue, cluster_ms, thresholds)
+    ready = sum(queue.ready for queue in checked)
+    summary = [f"{cluster.leader} leads", f"queues: {len(stats)}, ready tasks: {ready}"]
+    return Report(findings, "; ".join(summary + cluster.notes))
+
+
+def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
+    """Report the functions with unfinished jobs that the code in ``modules`` could not continue."""
+    from raftq.cli.replay_check import replay_jobs
+
+    replays = replay_jobs(invocation, modules)
+    findings = []
+    for replay in replays:
+        if reasons := replay.cannot_continue:
+            id_, why = next(iter(reasons.items()))
+            message = f"{replay.queue}: {why} (jobs that stop: {len(reasons)}, such as {id_})"
+            findings.append(Finding(CRITICAL, message, next_step=f"raftq get {id_}"))
+    jobs = sum(replay.jobs for replay in replays)
+    return Report(findings, f"the code is compatible with all unfinished jobs ({jobs} checked)")
+
+
+def _finding(problem: "Problem", now_ms: int) -> Finding:
+    """Convert a problem that a node reports to a finding that says what is wrong, since when, and why."""
+    age = f", for {format_duration(max(0, now_ms - problem.since))}" if problem.since else ""
+    # ``before`` says what happened just before the problem began, which is often its cause.
+    details = tuple(text for text in (problem.why, problem.before) if text)
+    tasks = (
+        f" ({problem.tasks} {'task' if problem.tasks == 1 else 'tasks'})" if problem.tasks else ""
+    )
+    # The user has just run that command.
+    next_step = "" if problem.do == "raftq check" else problem.do
+    return Finding(_SEVERITIES[problem.severity], f"{problem.what}{tasks}{age}", next_step, details)
+
+
+def _nodes_in_url(invocation: Invocation) -> dict[str, Invocation]:
+    """Return an invocation for each node in the URL, by address. Return an empty dict if there is only one node."""
+    from raftq.transport.urls import parse_urls, split_secret
+
+    urls, secret = split_secret(invocation.resolved_url)
+    addresses = [str(address) for address in parse_urls(urls)]
+    if len(addresses) == 1:
+        return {}
+    nodes = {address: copy(invocation) for address in addresses}
+    for address, single_node in nodes.items():
+        single_node.url = address.replace("://", f"://{secret}@") if secret else address
+    return nodes
+
+
+def _check_url(invocation: Invocation, known: tuple[Finding, ...]) -> Iterator[Finding]:
+    """Check that all nodes in the URL serve clients and belong to one cluster, and yield warnings that are not ``known``.
+
+    With two clusters, a client with this URL could put its tasks into either. A node that the cluster has lost may still
+    respond to this command, and its warnings may explain the loss.
+    """
+    nodes = _nodes_in_url(invocation)
+    if not nodes:
+        return
+
+    def fetch_status(single_node: Invocation) -> "ClusterReply | RaftqError":
+        try:
+            with single_node.client(default_timeout_s=TIMEOUT_S) as client:
+                return client.cluster()
+        except RaftqError as error:
+            return error
+
+    with ThreadPoolExecutor(len(nodes)) as threads:
+        answers = dict(zip(nodes, threads.map(fetch_status, nodes.values()), strict=True))
+    clusters: dict[str, str] = {}  # the cluster's id, by address
+    known_text = " ".join(text for one in known for text in (one.message, *one.details)).casefold()
+    has_leader = any(not isinstance(one, RaftqError) and one.leader for one in answers.values())
+    for address, answer in answers.items():
+        if not isinstance(answer, RaftqError):
+            clusters[address] = answer.cluster_id
+            new = [text for text in answer.warnings if text.casefold() not in known_text]
+            yield from [Finding(WARNING, text) for text in new]
+            if has_leader and not answer.leader:
+                yield Finding(WARNING, f"{address} has no leader and serves no client")
+        # A node with an untrusted certificate may keep its connections to its peers, so no peer reports it.
+        elif isinstance(answer, UntrustedCertificate):
+            yield Finding(WARNING, str(answer))
+    if len(set(clusters.values())) > 1:
+        descriptions = [f"{address} ({cluster})" for address, cluster in clusters.items()]
+        yield Finding(
+            CRITICAL, f"the URL names nodes of different clusters: {', '.join(descriptions)}"
+        )
+
+
+def wall_clock_ms() -> int:
+    """Return this machine's time in ms since the epoch."""
+    return time.time_ns() // 1_000_000
+
+
+def _check_time(cluster_ms: int) -> Iterator[Finding]:
+    """Warn if the cluster's time differs from the local clock.
+
+    Such an offset can last long, because the log time corrects itself by at most 1 s in 100 s.
+    """
+    ahead_ms = cluster_ms - wall_clock_ms()
+    if abs(ahead_ms) > MAX_CLOCK_OFFSET_MS:
+        direction, timing = ("ahead of", "early") if ahead_ms > 0 else ("behind", "late")
+        age = format_duration(abs(ahead_ms))
+        yield Finding(
+            WARNING,
+            f"the cluster's time is {age} {direction} this machine's: tasks that are due at a time arrive that much {timing}",
+        )
+
+
+def _check_queue(queue: "Queue", now_ms: int, thresholds: Thresholds) -> Iterator[Finding]:
+    """Yield the findings for a queue that exceeds the thresholds, only for the highest severity."""
+    age_ms = 0 if queue.oldest_ready_at is None else max(0, now_ms - queue.oldest_ready_at)
+    for severity, max_ready, max_age_s in (
+        (CRITICAL, thresholds["max_ready"], thresholds["max_ready_age"]),
+        (WARNING, thresholds["warn_ready"], thresholds["warn_ready_age"]),
+    ):
+        too_many = max_ready is not None and queue.ready > max_ready
+        too_old = max_age_s is not None and age_ms > max_age_s * 1_000
+        if too_many:
+            yield Finding(severity, f"{queue.name} has {queue.ready} ready tasks")
+        if too_old:
+            yield Finding(severity, f"{queue.name} has a task ready for {format_duration(age_ms)}")
+        if too_many or too_old:
+            return

@@ -1,0 +1,125 @@
+"""``raftq fork``: run a workflow again from one of its steps."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.error_messages import ERROR, NOTHING, OK
+from raftq.cli.invocation import (
+    Invocation,
+    connection_options,
+    dry_run_option,
+    error_filter_options,
+    yes_option,
+)
+
+if TYPE_CHECKING:
+    from raftq import Client
+    from raftq.client.async_client import ErrorFilter
+
+
+@click.command(
+    "fork",
+    cls=Subcommand,
+    examples=(
+        "raftq fork 4x2k9f01",
+        "raftq fork 4x2k9f01 --step 1 --dry-run",
+        "raftq fork /shop/order --err 'Connection refused'",
+    ),
+)
+@click.argument("name", metavar="ID | QUEUE")
+@click.option(
+    "--step",
+    type=click.IntRange(min=1),
+    help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
+    " cancelled, or the first step that was compensated; required if that would repeat a step that has succeeded]",
+)
+@click.option("--all", "everything", is_flag=True, help="All workflows that have failed in QUEUE.")
+@error_filter_options
+@dry_run_option
+@yes_option
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation, name: str, step: int | None, errors: "ErrorFilter", *, everything: bool
+) -> int:
+    """Continue a workflow that has ended or failed as a new workflow, and print its id.
+
+    The new workflow takes over the key and the pending compensations, so a workflow can be forked only once. It reuses
+    the steps before --step, and runs the others with new idempotency keys. The command first names these steps, and asks
+    for confirmation. QUEUE is a dead-letter queue, or the path of an app or function.
+    """
+    with invocation.client() as client:
+        if everything or errors.substring or errors.short_error:
+            return _fork_all(invocation, client, _failed_ids(client, name, errors), step)
+        if name.startswith("/") and not client.workflows(id=name):
+            raise click.UsageError(
+                f"To fork the failed workflows of {name}, add --all or --err TEXT."
+            )
+        client.fork_workflow(name, step, dry_run=True)
+        invocation.say(_repeated(client, name, step))
+        if invocation.dry_run:
+            invocation.say("dry run, nothing was changed")
+        else:
+            invocation.confirm(f"Fork {name}?")
+            click.echo(client.fork_workflow(name, step))
+        return OK
+
+
+def _repeated(client: "Client", id_: str, step: int | None) -> str:
+    from raftq.cli.workflow_details import repeated_steps
+    from raftq.client.sync_client import run_on
+    from raftq.wire.journal.forks import later_signals, rows_of
+    from raftq.wire.printable import printable
+    from raftq.workflows.journal import read_journal
+
+    workflow = next(iter(client.workflows(id=id_)), None)
+    if workflow is None:
+        return "the steps that run again cannot be shown without the permission read"
+    if workflow.successor:
+        return f"its interrupted fork {workflow.successor} is completed"
+    if not workflow.steps:
+        return "the fork starts at once, without any delay, and runs all its steps"
+    step = step or workflow.fork_step
+    steps = workflow.steps[step - 1 :]
+    text = repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
+    entries = run_on(client, lambda it: read_journal(it, id_)) if workflow.signals else []
+    _, lost = later_signals(entries, min(step, len(rows_of(entries)) + 1))
+    return printable(f"{text}; send these signals again: {', '.join(lost)}") if lost else text
+
+
+def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:
+    """Return all ids before the first fork, which might otherwise fail in time to be forked again."""
+    from raftq.cli.job_search import find_jobs, spelled_path
+
+    selection = {"err": errors.substring, "error": errors.short_error, "omit_values": True}
+    failed = find_jobs(client, path=spelled_path(client, path), state="failed", **selection)
+    return [task.id for task in failed if task.kind == "workflow" and not task.cancelled]
+
+
+def _fork_all(invocation: Invocation, client: "Client", ids: list[str], step: int | None) -> int:
+    """Fork each workflow on its own, so that one refusal stops no other."""
+    from raftq.errors import InvalidRequest, NotFound
+    from raftq.wire.printable import printable
+
+    if ids:
+        invocation.say(f"for example, in {ids[0]}, {_repeated(client, ids[0], step)}")
+        if not invocation.dry_run:
+            invocation.confirm(f"Fork {_workflows(len(ids))}?")
+    count = 0
+    for id_ in ids:
+        try:
+            fork = client.fork_workflow(id_, step, dry_run=invocation.dry_run)
+        except (InvalidRequest, NotFound) as error:
+            invocation.say(printable(f"{id_} is skipped: {error}"))
+            continue
+        count += 1
+        if fork:
+            click.echo(fork)
+    invocation.say_done(_workflows(count), "forked")
+    return ERROR if count < len(ids) else OK if ids else NOTHING
+
+
+def _workflows(count: int) -> str:
+    return "1 workflow" if count == 1 else f"{count} workflows"

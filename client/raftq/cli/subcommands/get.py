@@ -1,0 +1,234 @@
+"""``raftq get``: show tasks by id."""
+
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.event_line import event_text
+from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.output import json_text
+
+if TYPE_CHECKING:
+    from raftq import Client, Task
+    from raftq.wire.diagnosis import Reason
+    from raftq.wire.events import Event
+
+DEPENDENTS_SHOWN: Final = 5  # tasks to list that wait for the shown task
+DEPENDENCIES_SHOWN: Final = 5  # children to list under each task in the "waits for" tree
+DEPENDENCY_LEVELS: Final = 3  # depth of that tree
+EVENTS_SHOWN: Final = 20  # only the latest events are shown; --history shows all
+_PROGRESS_EVENTS: Final = {"changed", "renewed"}
+
+
+@click.command(
+    "get",
+    cls=Subcommand,
+    examples=(
+        "raftq get 4x2k9f01",
+        "raftq get /shop/order --task-key order-17",
+        "raftq get 4x2k9f01 --value > photo.jpg",
+        "raftq get 4x2k9f01 --follow",
+    ),
+)
+@click.argument("ids", nargs=-1, required=True, metavar="ID... | FUNCTION")
+@click.option("--task-key", default="", help="Show the latest task of FUNCTION with this key.")
+@click.option("--value", "value_only", is_flag=True, help="Print only the value.")
+@click.option(
+    "--history", is_flag=True, help="Show only the events of the tasks, even of deleted ones."
+)
+@click.option(
+    "--follow",
+    is_flag=True,
+    help="Print the output of a job or workflow until it ends. Exit with 1 unless it finishes.",
+)
+@click.option(
+    "--step",
+    type=click.IntRange(1),
+    metavar="NUMBER",
+    help="Show only this step of a workflow, with its whole result and errors.",
+)
+@table_options
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation,
+    ids: tuple[str, ...],
+    step: int | None,
+    *,
+    task_key: str,
+    value_only: bool,
+    history: bool,
+    follow: bool,
+) -> None:
+    """Show the details of tasks. The exit code is 4 if one of them does not exist, except with --history."""
+    from raftq.cli.columns import TASKS
+    from raftq.cli.targets import read_tasks
+
+    _check_options(ids, value=value_only, history=history, follow=follow, step=step is not None)
+    if task_key:
+        ids = tuple(_id_of(invocation, function, task_key) for function in ids)
+    if follow:
+        _follow(invocation, ids[0])
+        return
+    printer = invocation.printer
+    with invocation.client() as client:
+        if history:
+            for id_ in ids:
+                for event in client.task_events(id_).events:
+                    click.echo(event_text(event, for_people=printer.is_table))
+            return
+        tasks = read_tasks(client, ids, omit_values=False)
+        if step is not None:
+            _print_step(invocation, client, tasks[0].id, step)
+        elif value_only:
+            for task in tasks:
+                _write_value(task.value)
+        elif printer.fmt == "table" and not printer.columns:  # -o wide and --columns give rows
+            now_ms = client.time()
+            click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
+        else:
+            printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
+
+
+def _id_of(invocation: Invocation, function: str, key: str) -> str:
+    from raftq.errors import NotFound
+
+    with invocation.client() as client:
+        for task in client.tasks(function, key=key, omit_values=True):
+            return task.id
+    raise NotFound(f"there is no task with the key {key!r} in {function}")
+
+
+def _check_options(ids: tuple[str, ...], **options: bool) -> None:
+    given = [f"--{name}" for name, is_given in options.items() if is_given]
+    if len(given) > 1:
+        raise click.UsageError(f"{' and '.join(given)} cannot be combined")
+    if len(ids) > 1 and given in (["--follow"], ["--step"]):
+        raise click.UsageError(f"{given[0]} takes one id")
+
+
+def _follow(invocation: Invocation, id_: str) -> None:
+    from raftq.cli.follow import follow
+    from raftq.errors import JobNotFound, NotFound
+
+    with invocation.client(long_running=True) as client:
+        try:
+            has_finished = follow(invocation, client, id_)
+        except JobNotFound as error:
+            raise NotFound(error.detail) from None
+    if not has_finished:
+        raise click.exceptions.Exit(1)
+
+
+def _describe(client: "Client", task: "Task", now_ms: int) -> str:
+    """Return a task's fields, the tasks that it waits for, the tasks that wait for it, and its latest events."""
+    from raftq.cli.task_details import task_details
+
+    return (
+        task_details(task, _reason(client, task.id), now_ms)
+        + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
+        + _timeline(client, task)
+        + _dependents(client, task.id)
+        # A workflow is claimed and released for each of its waits, which its timeline shows better.
+        + ("" if task.kind == "workflow" and task.claims else _history(client, task.id))
+    )
+
+
+def _timeline(client: "Client", task: "Task") -> str:
+    """Return the lines with a workflow's successor, steps and signals; "" for any other task."""
+    from raftq.cli.workflow_details import timeline_lines
+    from raftq.wire.journal.forks import fork_command
+    from raftq.wire.printable import printable
+
+    found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
+    step = next((it.fork_step for it in found if it.fork_needs_step), 0)
+    fork = printable(fork_command(task.id, step))
+    return "".join(
+        _labelled("successor", [printable(workflow.successor)] if workflow.successor else [])
+        + _labelled("timeline", list(timeline_lines(workflow)))
+        + _labelled("again", [fork] if workflow.fork_step and task.cancelled else [])
+        for workflow in found
+    )
+
+
+def _print_step(invocation: Invocation, client: "Client", id_: str, number: int) -> None:
+    from msgspec import to_builtins
+
+    from raftq.cli.workflow_details import step_details
+    from raftq.wire.printable import printable
+
+    steps = [step for workflow in client.workflows(id=id_) for step in workflow.steps]
+    if number > len(steps):
+        raise click.UsageError(f"{id_} has no step {number}: it has {len(steps) or 'none'}.")
+    if invocation.printer.is_table:
+        fields = step_details(steps[number - 1])
+        click.echo(
+            "".join(_labelled(name, list(map(printable, it))) for name, it in fields).lstrip()
+        )
+    else:
+        invocation.printer.document(to_builtins(steps[number - 1]))
+
+
+def _reason(client: "Client", id_: str) -> "Reason":
+    """Return why no worker is running a task. The task may have ended since it was read."""
+    from raftq.errors import NotFound
+    from raftq.wire.diagnosis import Reason
+
+    try:
+        return client.reason(id_)
+    except NotFound:
+        return Reason(code="ended", text="it has just ended")
+
+
+def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 0) -> Iterator[str]:
+    """Yield the lines of a tree of the tasks that ``task`` waits for, directly or indirectly."""
+    from raftq.cli.columns import task_state
+    from raftq.wire.printable import printable
+
+    if not task.after or level == DEPENDENCY_LEVELS:
+        return
+    shown = client.tasks(
+        id=task.after[:DEPENDENCIES_SHOWN], limit=DEPENDENCIES_SHOWN, omit_values=True
+    )
+    for other in shown:
+        state = task_state(other, now_ms)
+        yield "  " * level + printable(f"{other.id}  {other.queue}  {state}")
+        yield from _dependency_lines(client, other, now_ms, level + 1)
+    if more := len(task.after) - len(shown):
+        yield "  " * level + f"{more} not shown"
+
+
+def _dependents(client: "Client", id_: str) -> str:
+    """Return the line that lists the tasks which wait for this task, or "" if there are none."""
+    page = client.page(after=id_, limit=DEPENDENTS_SHOWN, omit_values=True)
+    ids = ", ".join(task.id for task in page.tasks)
+    more = f" and others: raftq tasks --after {id_}" if page.next else ""
+    return _labelled("blocks", [ids + more]) if ids else ""
+
+
+def _history(client: "Client", id_: str) -> str:
+    """Return the lines with the latest events of a task."""
+    events: list[Event] = []
+    # Keep only the last of consecutive "changed" and "renewed" events, because a running job emits many of them when it
+    # reports progress and renews its lease.
+    for event in client.task_events(id_).events:
+        if events and events[-1].kind in _PROGRESS_EVENTS and event.kind in _PROGRESS_EVENTS:
+            events.pop()
+        events.append(event)
+    lines = [event_text(event, for_people=True, with_id=False) for event in events[-EVENTS_SHOWN:]]
+    return _labelled("history", lines)
+
+
+def _labelled(name: str, lines: list[str]) -> str:
+    """Return ``lines``, each preceded by a newline and indented, with ``name`` as the label of the first."""
+    return "".join(f"\n{'' if number else name:<10}{line}" for number, line in enumerate(lines))
+
+
+def _write_value(value: object) -> None:
+    if isinstance(value, bytes):
+        sys.stdout.buffer.write(value)
+    else:
+        click.echo(json_text(value))

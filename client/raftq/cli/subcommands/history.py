@@ -1,0 +1,267 @@
+"""``raftq history``: search the records of jobs that have ended, show one, run it again, or delete records."""
+
+import shlex
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from click.core import ParameterSource
+
+from raftq.cli.columns import Column, TableLayout, truncate, value_text
+from raftq.cli.commands import Subcommand
+from raftq.cli.invocation import (
+    Invocation,
+    connection_options,
+    mutation_options,
+    table_options,
+    yes_option,
+)
+from raftq.cli.job_search import FINAL_STATES, filter_options
+from raftq.cli.option_types import PAST_MOMENT
+from raftq.cli.suggestions import warn_if_unknown_queue
+from raftq.cli.times import local_clock
+from raftq.cli.workflow_details import signal_summary
+from raftq.wire.durations import SECOND_MS, format_duration
+from raftq.wire.printable import printable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftq import Client, HistoryPage, HistoryRecord, WorkflowPage
+    from raftq.wire.history import Attempt
+
+_MAX_CELL_CHARS: Final = 60
+_GAP_REASONS: Final = {
+    "missed": "this node has not recorded that period, and no other has supplied it yet",
+    "evicted": "the node has deleted them to save disk space (--max-history-bytes)",
+}
+
+
+def _span(started: int, ended: int) -> str:
+    ms = ended - started
+    if not started:
+        return ""
+    return f"{ms}ms" if ms < 10 * SECOND_MS else format_duration(ms)
+
+
+def _last(record: "HistoryRecord") -> "Attempt | None":
+    return record.attempts[-1] if record.attempts else None
+
+
+def _outcome(record: "HistoryRecord") -> str:
+    """Return the first line of a record's error, or its result, or who cancelled it."""
+    if record.error:
+        return printable(record.error.partition("\n")[0])
+    if record.result_omitted:
+        return printable(f"(omitted: {record.result_omitted})")
+    if record.state == "cancelled":
+        return printable(", ".join(filter(None, [record.reason, record.by and f"by {record.by}"])))
+    return "" if record.result is None else value_text(record.result)
+
+
+def _column(name: str, text_of: Any, **options: Any) -> Column:
+    def show(record: "HistoryRecord", _now_ms: int) -> str:
+        return truncate(printable(str(text_of(record) or "")), _MAX_CELL_CHARS)
+
+    return Column(name, name.upper(), show, **options)
+
+
+_RECORDS: Final = TableLayout(
+    "record",
+    "id",
+    (
+        _column("ended", lambda it: local_clock(it.ended)),
+        Column("id", "ID", lambda it, _now_ms: printable(it.id)),
+        Column("queue", "QUEUE", lambda it, _now_ms: printable(it.queue)),
+        _column("key", lambda it: it.key, only_if_any=True, min_chars=12),
+        _column("state", lambda it: it.state),
+        _column(
+            "ran", lambda it: (last := _last(it)) and _span(last.started, last.ended), right=True
+        ),
+        _column("worker", lambda it: (last := _last(it)) and last.worker, wide=True),
+        _column("value", lambda it: value_text(it.value), min_chars=20),
+        _column("result", _outcome, only_if_any=True, min_chars=20),
+    ),
+    lambda record: record.to_dict(),
+)
+
+
+@click.command(
+    "history",
+    cls=Subcommand,
+    examples=(
+        "raftq history --since 2d --text ada@example.org",
+        "raftq history /shop/send_mail --state failed",
+        "raftq history --id ID",
+        "raftq history --id ID --run-again",
+        "raftq history --text ada@example.org --delete",
+    ),
+)
+@click.argument("queue", default="")
+@filter_options(FINAL_STATES)
+@click.option("--since", type=PAST_MOMENT, help="Only jobs that ended since: 2d, or a time.")
+@click.option("--until", type=PAST_MOMENT, help="Only jobs that ended before: 1h, or a time.")
+@click.option("--task-key", "task_key", default="", help="Only jobs with this key.")
+@click.option(
+    "--text",
+    default="",
+    help="Only records with this text in their arguments, result, error or steps.",
+)
+@click.option("--id", "id_", default="", help="Show this job, with all its attempts and steps.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=50,
+    show_default=True,
+    help="Maximum number of records.",
+)
+@click.option("--cursor", default="", help="Continue an earlier search.")
+@click.option(
+    "--run-again", "action", flag_value="run", help="Enqueue the job of --id again, as a new job."
+)
+@click.option(
+    "--delete", "action", flag_value="delete", help="Delete all matching records, on every node."
+)
+@mutation_options
+@yes_option
+@table_options
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation, /, action: str | None, id_: str, task_key: str, **filters: Any
+) -> None:
+    """Search the jobs that have finished, failed or were cancelled, newest first.
+
+    QUEUE is the queue of a function, or a prefix followed by *: '/shop/*'. Jobs are recorded for seven days by default.
+    For other queues, turn the history on with raftq queues set QUEUE --history 7d.
+    """
+    filters = {
+        name: value for name, value in {"id": id_, "key": task_key, **filters}.items() if value
+    }
+    if action == "run" and not id_:
+        raise click.UsageError("--run-again needs --id.")
+    with invocation.client() as client:
+        if action == "delete":
+            _delete(invocation, client, filters)
+            return
+        page = client.search_history(**filters)
+        if action == "run" and (page.records or filters.keys() <= {"id", "limit"}):
+            _run_again(invocation, client, id_, page)
+            return
+        if id_ and not page.records:
+            raise click.ClickException(
+                f"the history has no record of {id_}; if it has not ended: raftq get {id_}"
+            )
+        if id_ and invocation.printer.fmt == "table":
+            click.echo("\n\n".join("\n".join(_details(record)) for record in page.records))
+        else:
+            invocation.printer.rows(_RECORDS, page.records)
+        say_what_is_missing(invocation, page)
+        queue = filters.get("queue", "*")
+        if not page.records and not queue.endswith("*"):
+            _suggest_queue(invocation, client, queue)
+
+
+def _suggest_queue(invocation: Invocation, client: "Client", queue: str) -> None:
+    pattern = f"{queue.rstrip('/')}/*"
+    if client.search_history(pattern, limit=1).records:
+        command = f"raftq history {shlex.quote(pattern)}"
+        invocation.say(f"{queue} is an app; to search its functions: {command}")
+    elif not client.search_history(queue, limit=1).records:
+        warn_if_unknown_queue(invocation, client, queue)
+
+
+def say_what_is_missing(invocation: Invocation, page: "HistoryPage | WorkflowPage") -> None:
+    """Say how to continue a list, and from which periods records may be missing."""
+    if page.next:
+        invocation.say(f"there may be more: --cursor {page.next}")
+    for gap in page.gaps:
+        start = f"from {local_clock(gap.since)} " if gap.since else ""
+        period = f"{start}until {local_clock(gap.until)}"
+        invocation.say(f"records {period} may be missing: {_GAP_REASONS[gap.reason]}")
+
+
+def _run_again(invocation: Invocation, client: "Client", id_: str, page: "HistoryPage") -> None:
+    from raftq.cli.workflow_details import repeated_steps
+
+    steps = page.records[0].steps if page.records else ()
+    if steps:  # a workflow, as with ``raftq fork --step 1``
+        invocation.say(repeated_steps(enumerate([it.name or it.kind for it in steps], 1)))
+        if not invocation.dry_run:
+            invocation.confirm(f"Run {id_} again from step 1?")
+    key = invocation.idempotency_key
+    if new_id := client.run_again(id_, dry_run=invocation.dry_run, idempotency_key=key):
+        click.echo(new_id)
+    else:
+        invocation.say(f"dry run, nothing was changed: would enqueue {id_} again")
+
+
+def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -> None:
+    selection = {name: filters[name] for name in ("queue", "id", "key", "text") if name in filters}
+    # A deletion must not be wider than it looks, as it would be with --limit 1, or with --text "$UNSET".
+    context = click.get_current_context()
+    for name in ("state", "group", "since", "until", "limit", "cursor"):
+        if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"--delete cannot be combined with --{name}.")
+    for name in ("queue", "id_", "task_key", "text"):
+        if (
+            context.get_parameter_source(name) is not ParameterSource.DEFAULT
+            and not context.params[name]
+        ):
+            raise click.UsageError("--delete cannot be combined with an empty filter.")
+    if not selection:
+        raise click.UsageError("--delete needs QUEUE, --id, --task-key or --text.")
+    if invocation.dry_run:
+        page = client.search_history(**filters)
+        invocation.printer.rows(_RECORDS, page.records)
+        say_what_is_missing(invocation, page)
+        others = ", and those with the text in an earlier attempt" if "text" in selection else ""
+        invocation.say(f"dry run, nothing was changed: these records would be deleted{others}")
+    else:
+        count = client.delete_history(**selection)
+        invocation.say(f"deleted {count} {'record' if count == 1 else 'records'}")
+
+
+def _details(record: "HistoryRecord") -> "Iterator[str]":
+    """Yield the lines that describe one record."""
+    fields = {
+        "id": record.id,
+        "queue": record.queue,
+        "key": record.key,
+        "state": record.state,
+        "created": local_clock(record.created),
+        "ended": f"{local_clock(record.ended)}, after {_span(record.created, record.ended)}",
+        "value": value_text(record.value),
+        "reason" if record.state == "cancelled" else "result": ""
+        if record.error
+        else _outcome(record),
+        "truncated": ", ".join(record.truncated),
+        "error": record.error,
+    }
+    for name, text in fields.items():
+        if text:
+            yield f"{name:<10}{printable(text, keep=chr(10))}".replace("\n", "\n" + " " * 10)
+    for step in record.steps:
+        took = _span(step.started, step.ended) if step.ended else ""
+        tries = f"{step.attempts} attempts" if step.attempts > 1 else ""
+        outcome = step.error.partition("\n")[0] or step.result
+        yield _line(
+            "step",
+            local_clock(step.started),
+            took,
+            step.state,
+            step.name or step.kind,
+            tries,
+            outcome,
+        )
+    for signal in record.signals:
+        yield _line(
+            "signal", local_clock(signal.at), signal.name, signal_summary(signal), signal.value
+        )
+    for attempt in record.attempts:
+        start = local_clock(attempt.started) if attempt.started else "?"
+        took, error = _span(attempt.started, attempt.ended), attempt.error.partition("\n")[0]
+        yield _line("attempt", start, took, attempt.outcome, attempt.worker, error)
+
+
+def _line(label: str, *parts: str) -> str:
+    return printable(f"{label:<10}{'  '.join(filter(None, parts))}")

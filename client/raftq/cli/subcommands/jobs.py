@@ -1,0 +1,140 @@
+"""``raftq jobs``: count jobs by function and state, or list those in a state."""
+
+import heapq
+import shlex
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.job_search import (
+    ACTIVE_STATES,
+    FINAL_STATES,
+    MAX_QUEUES,
+    SCHEDULES,
+    filter_options,
+    find_jobs,
+    is_function,
+    served_functions,
+    spelled_path,
+)
+from raftq.cli.suggestions import warn_if_unknown_path
+
+if TYPE_CHECKING:
+    from raftq import Client, Task
+
+
+@click.command(
+    "jobs",
+    cls=Subcommand,
+    examples=(
+        "raftq jobs",
+        "raftq jobs /shop --state failed",
+        "raftq jobs /shop/send_mail --err 'Connection refused' --limit 10",
+        "raftq jobs /shop --text ada@example.org",
+    ),
+)
+@click.argument("path", default="")
+@filter_options([*ACTIVE_STATES, *FINAL_STATES])
+@click.option(
+    "--err",
+    default="",
+    metavar="TEXT",
+    help="Only jobs with this text in their last error. Searches the failed jobs, unless you give a state or --text.",
+)
+@click.option(
+    "--text",
+    default="",
+    metavar="TEXT",
+    help="Only jobs with this text in their arguments; in any state, unless you name one.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Maximum number of jobs to list.",
+)
+@table_options
+@connection_options
+@click.pass_obj
+def command(invocation: Invocation, /, path: str, limit: int, **filters: Any) -> None:
+    """Show how many jobs of each function are in each state, or list the jobs that match a filter.
+
+    PATH is the path of an app or of a function. For the counts, any queue name prefix works. A function without jobs is
+    shown while a worker serves its queue.
+    """
+    filters = {name: filters[name] for name in ("state", "group", "err", "text") if filters[name]}
+    if "err" in filters and "text" not in filters:
+        filters = {"state": "failed"} | filters
+    with invocation.client() as client:
+        if filters:
+            _list_jobs(invocation, client, path, filters, limit)
+        else:
+            _print_counts(invocation, client, path)
+
+
+def _list_jobs(
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, str], limit: int
+) -> None:
+    """Print up to ``limit`` matching jobs, and a hint at the jobs that the list leaves out."""
+    from raftq.cli.columns import JOBS, JOBS_WITH_STATE
+
+    found, state = _matching(client, path, omit_values=False, **filters), filters.get("state")
+    if state == "running":  # those that have run longest; any page may have them
+        jobs = heapq.nsmallest(limit + 1, found, key=lambda job: job.claimed_at or job.at)
+    else:
+        jobs = list(islice(found, limit + 1))
+    layout = JOBS if state else JOBS_WITH_STATE
+    invocation.printer.rows(layout, jobs[:limit], now_ms=client.time())
+    if path and not jobs:
+        warn_if_unknown_path(invocation, client, path)
+    if len(jobs) > limit:
+        invocation.say("there are more; --limit N shows them")
+    elif state == "failed":
+        _report_retrying(invocation, client, path, filters | {"state": "retrying"})
+
+
+def _matching(client: "Client", path: str, text: str = "", **selection: Any) -> Iterator["Task"]:
+    """Yield the jobs that the node selects, and whose arguments contain ``text`` as this command prints them."""
+    from raftq.cli.columns import value_text
+    from raftq.cli.documents import job_document
+
+    path = spelled_path(client, path)
+    for task in find_jobs(client, path=path, **selection):
+        if not text or text in value_text(job_document(task)["arguments"]):
+            yield task
+
+
+def _report_retrying(
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, str]
+) -> None:
+    """Report how many matching jobs will be retried, because the list of failed jobs does not include them."""
+    retrying = sum(1 for _ in _matching(client, path, omit_values="text" not in filters, **filters))
+    if retrying:
+        subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
+        options = [word for name, value in filters.items() for word in (f"--{name}", value)]
+        hint = shlex.join(filter(None, ["raftq", "jobs", path, *options]))
+        invocation.say(f"{subject} failed and will be retried: {hint}")
+
+
+def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
+    """Print a row for each function under ``path`` that has jobs or a worker."""
+    from raftq.cli.columns import JOB_COUNTS
+    from raftq.wire.jobs import JobCounts
+
+    prefixes = [path] if path else []
+    if path and not path.startswith("/"):
+        prefixes.append(f"/{path}")  # app paths begin with a slash, which users often omit
+    served = [name for name in served_functions(client) if name.startswith(tuple(prefixes) or "")]
+    rows = {name: JobCounts(name=name) for name in served}
+    rows |= {row.name: row for row in client.job_counts(prefix=prefixes, limit=MAX_QUEUES)}
+    # Without a path, hide the queues whose names cannot be those of functions.
+    names = [name for name in rows if is_function(name) or (path and not name.endswith(SCHEDULES))]
+    counts = [rows[name] for name in sorted(names)]
+    if path and not counts:
+        warn_if_unknown_path(invocation, client, path)
+    invocation.printer.rows(JOB_COUNTS, counts)

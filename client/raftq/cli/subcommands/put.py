@@ -1,0 +1,273 @@
+"""``raftq put``: insert one task, or one for each line of a file."""
+
+import json
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypedDict, Unpack
+
+import click
+
+from raftq.cli.commands import Subcommand, options_as_typed
+from raftq.cli.invocation import (
+    Invocation,
+    claimant_option,
+    connection_options,
+    mutation_options,
+    table_options,
+)
+from raftq.cli.option_types import DURATION, MOMENT
+
+if TYPE_CHECKING:
+    from raftq.model.tasks import Insert
+
+
+class TaskOptions(TypedDict):
+    """The options that describe the new task."""
+
+    file: BinaryIO | None
+    lines: bool
+    as_bytes: bool
+    id_: str | None
+    task_key: str
+    rerun: bool
+    at: int | None
+    delay: float | None
+    expires: float | None
+    priority: int
+    group: str
+    headers: tuple[str, ...]
+
+
+class _Line(NamedTuple):
+    number: int
+    insert: "Insert"
+
+
+@click.command(
+    "put",
+    cls=Subcommand,
+    examples=(
+        """raftq put emails '{"to":"ada@example.org"}'""",
+        "raftq put emails --delay 10m --id welcome-7 < mail.json",
+        "raftq put urls --lines --file urls.txt",
+        "raftq put images --bytes --file photo.jpg",
+    ),
+)
+@click.argument("queue")
+@click.argument("value", required=False)
+@click.option("--file", type=click.File("rb"), help="Read the value from a file; - is stdin.")
+@click.option("--lines", is_flag=True, help="Insert one task per line.")
+@click.option("--bytes", "as_bytes", is_flag=True, help="Store the value as raw bytes.")
+@click.option("--id", "id_", metavar="ID", help="The task's id; refused if it is already in use.")
+@click.option(
+    "--task-key",
+    default="",
+    help="Insert nothing if a task of the queue has this key, unless it is dead-lettered or cancelled.",
+)
+@click.option("--rerun", is_flag=True, help="Replace the task with the key, in any state.")
+@click.option("--at", type=MOMENT, help="When the task becomes ready.")
+@click.option("--delay", type=DURATION, help="Delay until the task becomes ready.")
+@click.option(
+    "--expires", type=DURATION, help="Delete the task if no worker starts it within this time."
+)
+@click.option(
+    "--group",
+    default="",
+    help="The task's group, such as a customer. Groups are served round-robin.",
+)
+@click.option(
+    "--priority",
+    type=int,
+    default=0,
+    help="Higher values are claimed first, in queues with priority order.",
+)
+@click.option(
+    "--header",
+    "headers",
+    metavar="NAME=VALUE",
+    multiple=True,
+    help="Metadata beside the value, such as a trace context. Can be repeated.",
+)
+@claimant_option
+@mutation_options
+@table_options
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation, queue: str, value: str | None, **options: Unpack[TaskOptions]
+) -> None:
+    """Insert a task into QUEUE.
+
+    VALUE is JSON or plain text. Without VALUE, it is read from --file or from stdin.
+    """
+    from raftq.cli.reports import report_rows
+
+    _check_options(value, options)
+    stream = _input_stream(value, options)
+    if options["lines"]:
+        assert stream is not None
+        _put_lines(invocation, queue, _parse_lines(queue, stream, options), options["headers"])
+        return
+    body = stream.read() if stream is not None else (value or "").encode()
+    insert = _make_insert(queue, body, options)
+    with invocation.client() as client:
+        result = client.modify(
+            inserts=[insert],
+            dry_run=invocation.dry_run,
+            idempotency_key=invocation.idempotency_key,
+        )
+        (task,) = result.inserted
+        report_rows(invocation, client, [task], "kept" if task.duplicate else "put")
+
+
+def _put_lines(
+    invocation: Invocation, queue: str, lines: Iterator[_Line], headers: tuple[str, ...]
+) -> None:
+    """Insert the tasks of the lines in batches. If a batch fails, print how to insert the rest."""
+    from raftq.cli.reports import report_rows
+    from raftq.client.bulk import batches
+
+    key = invocation.idempotency_key
+    count = last_line = 0
+    extra_bytes = len(json.dumps(headers))
+    with invocation.client() as client:
+        try:
+            for number, batch in enumerate(
+                batches(lines, lambda line: line.insert.value, extra_bytes), 1
+            ):
+                result = client.modify(
+                    inserts=[line.insert for line in batch],
+                    dry_run=invocation.dry_run,
+                    idempotency_key=key,
+                )
+                count += len(batch)
+                last_line = batch[-1].number
+                # The next batch is another request, so it needs its own key: KEY.1, KEY.2 and so on.
+                key = f"{invocation.idempotency_key}.{number}" if key else ""
+                report_rows(invocation, client, result.inserted, "put")
+        except Exception as error:
+            if count and not invocation.dry_run:
+                # Without --idempotency-key, the client has generated a key, which only the error contains.
+                failed_key = getattr(error, "idempotency_key", "") or key
+                _print_resume_hint(invocation, queue, count, last_line, failed_key)
+            raise
+
+
+def _print_resume_hint(
+    invocation: Invocation, queue: str, count: int, last_line: int, key: str
+) -> None:
+    """Print which lines were stored, and a command for the rest. ``key`` prevents storing the failed batch twice."""
+    from shlex import join
+
+    from raftq.transport.urls import split_secret
+
+    args = options_as_typed(click.get_current_context(), "file", "lines", "idempotency_key")
+    _, token = split_secret(invocation.resolved_url)
+    if token:
+        args = [arg.replace(f"://{token}@", "://***@") for arg in args]
+    if key:
+        args += ["--idempotency-key", key]
+    click.echo(
+        f"Tasks stored: {count}, from the lines up to {last_line}."
+        " Leave these lines out when you run the command again:\n"
+        f"  tail -n +{last_line + 1} FILE | {join(['raftq', 'put', queue, '--lines', *args])}",
+        err=True,
+    )
+
+
+def _check_options(value: str | None, options: TaskOptions) -> None:
+    if value is not None and options["file"] is not None:
+        raise click.UsageError("VALUE and --file are mutually exclusive.")
+    if options["lines"] and value is not None:
+        raise click.UsageError("--lines reads --file or stdin, so VALUE is not allowed.")
+    if options["lines"] and options["id_"] is not None:
+        raise click.UsageError("--lines inserts many tasks, so --id is not allowed.")
+    if options["lines"] and options["task_key"]:
+        raise click.UsageError("--lines inserts many tasks, so --task-key is not allowed.")
+    if options["rerun"] and not options["task_key"]:
+        raise click.UsageError("--rerun needs --task-key.")
+    if options["at"] is not None and options["delay"] is not None:
+        raise click.UsageError("--at and --delay are mutually exclusive.")
+    if not all("=" in header for header in options["headers"]):
+        raise click.UsageError("--header takes NAME=VALUE.")
+
+
+def _input_stream(value: str | None, options: TaskOptions) -> BinaryIO | None:
+    """Return the stream to read the value from, or None if the value is on the command line."""
+    if value is not None:
+        return None
+    if options["file"] is not None:
+        return options["file"]
+    if sys.stdin is None or sys.stdin.isatty():
+        if options["lines"]:
+            raise click.UsageError("--lines reads --file or stdin.")
+        raise click.UsageError("A value is missing: give VALUE or --file, or pipe it in.")
+    return sys.stdin.buffer
+
+
+class BadLine(click.UsageError):
+    """An input line that is not a valid value."""
+
+    advice = "correct the line, then run the command again"
+
+
+def _parse_lines(queue: str, stream: BinaryIO, options: TaskOptions) -> Iterator[_Line]:
+    """Yield the line number and the task for each non-empty line."""
+    for number, line in enumerate(stream, 1):
+        body = line.rstrip(b"\r\n")
+        if body:
+            try:
+                insert = _make_insert(queue, body, options)
+            except click.UsageError as error:
+                raise BadLine(f"line {number} of the input: {error.message}") from None
+            yield _Line(number, insert)
+
+
+def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
+    from raftq.model.tasks import Insert
+
+    return Insert(
+        queue,
+        body if options["as_bytes"] else parse_value(body),
+        id=options["id_"],
+        key=options["task_key"],
+        if_key_exists="replace" if options["rerun"] else "replace_failed",
+        at=options["at"],
+        delay=options["delay"],
+        expires=options["expires"],
+        priority=options["priority"],
+        group=options["group"],
+        headers=dict(header.split("=", 1) for header in options["headers"]) or None,
+    )
+
+
+def parse_value(body: bytes) -> Any:
+    """Parse a value as JSON, or else take it as a plain string. Empty input is null.
+
+    Text that begins like a JSON object, array or string must be valid JSON, because it is most likely a typo otherwise.
+
+    Raises:
+        click.UsageError: the value is invalid JSON, or not UTF-8.
+    """
+    try:
+        text = body.decode("utf-8-sig").strip()  # some editors write a byte order mark
+    except UnicodeDecodeError:
+        raise click.UsageError(
+            "The value is not UTF-8 text; pass --bytes to store bytes."
+        ) from None
+    if not text:
+        return None
+    try:
+        return json.loads(text, parse_constant=_reject_constant)
+    except ValueError as error:
+        if text[0] in '{["':
+            reason = str(error) if "\n" in text else str(error).replace("line 1 column", "column")
+            raise click.UsageError(f"The value is not JSON: {reason}") from None
+        return text
+    except RecursionError:
+        raise click.UsageError("The value is nested too deeply.") from None
+
+
+def _reject_constant(name: str) -> None:
+    """Refuse NaN and Infinity, which Python accepts although they are not JSON."""
+    raise ValueError(name)

@@ -1,0 +1,67 @@
+"""``raftq queues``: list queues. Its subcommands change their settings."""
+
+from typing import Final, Literal
+
+import click
+
+from raftq.cli.commands import Entry, LazyGroup
+from raftq.cli.invocation import Invocation, connection_options, table_options
+
+MAX_QUEUES: Final = 100_000  # the most queues that one request can list
+_SUBCOMMANDS: Final = {
+    "Settings": {
+        "settings": Entry("queue_settings:show", "List the settings"),
+        "set": Entry("queue_settings:change", "Change settings, such as the order or the lease"),
+        "pause": Entry("queue_settings:pause", "Stop claims from queues"),
+        "resume": Entry("queue_settings:resume", "Allow claims again"),
+    }
+}
+
+
+@click.command(
+    "queues",
+    cls=LazyGroup,
+    sections=_SUBCOMMANDS,
+    examples=(
+        "raftq queues",
+        "raftq queues --prefix mail/ -o json",
+        "raftq queues --sort tasks --limit 10",
+        "raftq queues pause 'mail/*'",
+        "raftq queues set jobs --order fifo --lease 5m",
+    ),
+    invoke_without_command=True,
+)
+@click.option("--prefix", multiple=True, metavar="TEXT", help="Only names with this prefix.")
+@click.option("--exact", multiple=True, metavar="QUEUE", help="Only this queue; repeatable.")
+@click.option(
+    "--sort",
+    type=click.Choice(("name", "tasks")),
+    default="name",
+    show_default=True,
+    help="Sort by name, or by the number of tasks with the largest queue first.",
+)
+@click.option("--limit", type=click.IntRange(1, MAX_QUEUES), default=1_000, show_default=True)
+@table_options
+@connection_options
+@click.pass_context
+def command(
+    ctx: click.Context,
+    prefix: tuple[str, ...],
+    exact: tuple[str, ...],
+    sort: Literal["name", "tasks"],
+    limit: int,
+) -> None:
+    """List the queues that have tasks, and how many of these are ready, claimed and delayed."""
+    from raftq.cli.columns import QUEUES
+
+    if ctx.invoked_subcommand is not None:
+        return
+    invocation = ctx.ensure_object(Invocation)
+    printer = invocation.printer
+    with invocation.client() as client:
+        queues = client.queues(prefix=list(prefix), exact=list(exact), sort=sort, limit=limit)
+        total = len(queues)
+        if total == limit < MAX_QUEUES:  # there may be more, so count them
+            total = len(client.queues(prefix=list(prefix), exact=list(exact), limit=MAX_QUEUES))
+        now_ms = client.time() if printer.is_table else 0  # only tables show ages
+        printer.rows(QUEUES, queues, now_ms=now_ms, total=total)

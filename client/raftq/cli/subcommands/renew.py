@@ -1,0 +1,69 @@
+"""``raftq renew``: extend the leases of claimed tasks."""
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.error_messages import CONFLICT, ERROR, OK
+from raftq.cli.invocation import (
+    Invocation,
+    claimant_option,
+    connection_options,
+    mutation_options,
+    table_options,
+)
+from raftq.cli.option_types import DURATION
+from raftq.cli.targets import TARGET_HELP
+
+
+@click.command(
+    "renew",
+    cls=Subcommand,
+    epilog=TARGET_HELP,
+    examples=("raftq renew 4x2k9f01", "raftq renew 4x2k9f01@3 --lease 10m"),
+)
+@click.argument("args", nargs=-1, required=True, metavar="TARGET...")
+@click.option(
+    "--lease",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="New lease duration, counted from now.",
+)
+@claimant_option
+@mutation_options
+@table_options
+@connection_options
+@click.pass_obj
+def command(invocation: Invocation, args: tuple[str, ...], lease: float) -> int:
+    """Extend the lease of claimed tasks to --lease from now, and print their new versions."""
+    from raftq.cli.reports import report_count, report_rows
+    from raftq.cli.targets import parse_targets, resolve_versions
+
+    refs = parse_targets(args)
+    with invocation.client() as client:
+        targets = resolve_versions(client, refs)
+        if invocation.dry_run:
+            # client.renew has no dry run. This call checks the versions too, but fails as a whole if one has changed.
+            client.modify(depends=targets, dry_run=True)
+            report_count(invocation, len(targets), "renewed")
+            return OK
+        result = client.renew(targets, lease=lease, idempotency_key=invocation.idempotency_key)
+        report_rows(invocation, client, result.renewed, "renewed")
+        for lost in result.lost:
+            click.echo(f"raftq: {lost.id} is lost: {_LOSS_REASONS[lost.reason]}", err=True)
+        answered = {task.id for task in result.renewed} | {lost.id for lost in result.lost}
+        left_out = [target.id for target in targets if target.id not in answered]
+        for id_ in left_out:
+            click.echo(
+                f"raftq: {id_} was not renewed: its shard refused or is unavailable", err=True
+            )
+        if result.lost:
+            return CONFLICT
+        return ERROR if left_out else OK
+
+
+_LOSS_REASONS = {
+    "missing": "there is no such task",
+    "version": "its version has changed",
+    "claimed": "another claimant holds it",
+}

@@ -1,0 +1,309 @@
+"""``raftq schedules``: list the schedules of jobs. Its subcommands add, run, pause, resume and delete them."""
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from raftq.cli.commands import Entry, LazyGroup, Subcommand
+from raftq.cli.invocation import (
+    Invocation,
+    connection_options,
+    dry_run_option,
+    mutation_options,
+    table_options,
+)
+from raftq.cli.option_types import DURATION, MOMENT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftq import Client, Task
+
+MAX_SCHEDULES: Final = 10_000  # the most schedules of one app that are listed
+# Tasks to read in one request. A response holds 64 values of the maximum size; this leaves room for the other fields.
+MAX_VALUES_PER_READ: Final = 60
+MAX_NAMES_SHOWN: Final = 10  # the most function names to list in the warning about an unknown job
+_SUBCOMMANDS: Final = {
+    "Change": {
+        "add": Entry("schedules:add", "Run a job periodically"),
+        "run": Entry("schedules:run_now", "Enqueue the job of a schedule now"),
+        "pause": Entry("schedules:pause", "Skip the runs of schedules until you resume them"),
+        "resume": Entry("schedules:resume", "Resume paused schedules"),
+        "rm": Entry("schedules:remove", "Delete schedules"),
+    }
+}
+
+
+@click.command(
+    "schedules",
+    cls=LazyGroup,
+    sections=_SUBCOMMANDS,
+    examples=(
+        "raftq schedules",
+        "raftq schedules add /shop/report '0 3 * * *' --timezone Europe/Berlin",
+        "raftq schedules pause /shop/report",
+    ),
+    invoke_without_command=True,
+)
+@click.option(
+    "--prefix", default="", metavar="TEXT", help="Only apps whose paths have this prefix."
+)
+@table_options
+@connection_options
+@click.pass_context
+def command(ctx: click.Context, prefix: str) -> None:
+    """List the schedules of jobs, and when each runs next."""
+    if ctx.invoked_subcommand is not None:
+        return
+    invocation = ctx.ensure_object(Invocation)
+    with invocation.client() as client:
+        _print_schedules(invocation, client, _read_schedules(invocation, client, prefix))
+
+
+@click.command(
+    "add",
+    cls=Subcommand,
+    examples=(
+        "raftq schedules add /shop/report '0 3 * * *' --timezone Europe/Berlin",
+        """raftq schedules add /shop/sync 15m '{"region": "eu"}' --jitter 1m --no-overlap""",
+        "raftq schedules add /shop/report '0 3 * * 1-5' --dry-run",
+    ),
+)
+@click.argument("job")
+@click.argument("schedule")
+@click.argument("arguments", default="{}")
+@click.option(
+    "--timezone", default="UTC", show_default=True, help="Time zone of a cron expression."
+)
+@click.option(
+    "--jitter", type=DURATION, default=0, help="Delay each run by a random time up to this."
+)
+@click.option("--start", type=MOMENT, help="No run before this time.")
+@click.option("--end", type=MOMENT, help="No run after this time.")
+@click.option("--no-overlap", is_flag=True, help="Skip a run if the previous one is unfinished.")
+@click.option(
+    "--expires",
+    type=DURATION,
+    help="Cancel a run that no worker starts within this time.",
+)
+@mutation_options
+@table_options
+@connection_options
+@click.pass_obj
+def add(
+    invocation: Invocation,
+    /,
+    job: str,
+    arguments: str,
+    *,
+    no_overlap: bool,
+    jitter: float,
+    expires: float | None,
+    **timing: Any,
+) -> None:
+    """Run JOB periodically. Print the next five runs, then save the schedule.
+
+    JOB is /APP/FUNCTION, SCHEDULE a cron expression with five fields or an interval such as 15m, and
+    ARGUMENTS a JSON object. The workers of the app enqueue the jobs. For a single run, use
+    raftq put JOB ARGUMENTS --at TIME.
+    """
+    from raftq.cli.subcommands.put import parse_value
+    from raftq.jobs.scheduling.scheduler import ScheduleTask, schedules_queue
+    from raftq.model.tasks import Insert
+    from raftq.wire.durations import duration_ms
+
+    path, slash, name = job.rpartition("/")
+    values = parse_value(arguments.encode())
+    if not (slash and name and " " not in job and isinstance(values, dict)):
+        raise click.UsageError("JOB is /APP/FUNCTION without spaces, and ARGUMENTS a JSON object.")
+    schedule = ScheduleTask(
+        queue=job,
+        arguments=values,
+        overlap=not no_overlap,
+        jitter_ms=duration_ms(jitter),
+        expires_ms=duration_ms(expires) if expires else None,
+        **timing,  # schedule, timezone, start and end
+    )
+    try:
+        times = schedule.parse()
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    with invocation.client() as client:
+        now_ms = client.time()
+        runs = times.next_times(datetime.fromtimestamp(now_ms / 1000, UTC), queue=job)
+        if not runs:
+            raise click.UsageError("This schedule would never run.")
+        for run in runs:
+            invocation.say(f"runs at {run:%a %Y-%m-%d %H:%M:%S %Z}")
+        _warn_if_unknown(invocation, client, job)
+        planned = schedule.with_next_due(now_ms)
+        insert = Insert(schedules_queue(path), planned.value(), at=planned.due)
+        result = client.modify(
+            inserts=[insert],
+            dry_run=invocation.dry_run,
+            idempotency_key=invocation.idempotency_key,
+        )
+        _print_schedules(invocation, client, result.inserted)
+
+
+def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None:
+    """Warn if ``job`` is not a known function, and list the known ones."""
+    from raftq.cli.job_search import functions_under, served_functions
+
+    known = served_functions(client) | set(functions_under(client, ""))
+    # Ask by name too, because a node with --authorize may hide a queue from a listing of all queues.
+    known.update(functions_under(client, job))
+    if job not in known:
+        others = f"; known are {', '.join(sorted(known)[:MAX_NAMES_SHOWN])}" if known else ""
+        invocation.say(f"is the name correct? {job} has no jobs and no known worker{others}")
+
+
+@click.command("run", cls=Subcommand, examples=("raftq schedules run /shop/report",))
+@click.argument("name", metavar="ID|JOB")
+@dry_run_option
+@connection_options
+@click.pass_obj
+def run_now(invocation: Invocation, name: str) -> None:
+    """Enqueue the job of a schedule now, even if it is paused, and print its id. The next run keeps its time.
+
+    JOB is /APP/FUNCTION, if it has one schedule. A schedule without overlap refuses while its last job is unfinished.
+    """
+    from raftq.jobs.scheduling.scheduler import read_schedule
+
+    with invocation.client() as client:
+        tasks = _read_schedules(invocation, client, "")
+        tasks = [task for task in tasks if name in (task.id, read_schedule(task).queue)]
+        _refuse_unknown(set() if tasks else {name})
+        if len(tasks) > 1:
+            raise click.UsageError(f"{name} has {len(tasks)} schedules: give the id of one.")
+        if id_ := client.run_again(tasks[0].id, dry_run=invocation.dry_run):
+            click.echo(id_)
+        if invocation.dry_run:
+            invocation.say("dry run, nothing was changed")
+
+
+@click.command("pause", cls=Subcommand, examples=("raftq schedules pause /shop/report",))
+@click.argument("names", nargs=-1, required=True, metavar="ID|JOB...")
+@dry_run_option
+@table_options
+@connection_options
+@click.pass_obj
+def pause(invocation: Invocation, names: tuple[str, ...]) -> None:
+    """Skip the runs of schedules until you resume them. New workers leave them paused, too.
+
+    JOB is /APP/FUNCTION, and means all schedules of this function.
+    """
+    _set_paused(invocation, names, is_paused=True)
+
+
+@click.command("resume", cls=Subcommand, examples=("raftq schedules resume /shop/report",))
+@click.argument("names", nargs=-1, required=True, metavar="ID|JOB...")
+@dry_run_option
+@table_options
+@connection_options
+@click.pass_obj
+def resume(invocation: Invocation, names: tuple[str, ...]) -> None:
+    """Resume paused schedules, from their next due time.
+
+    JOB is /APP/FUNCTION, and means all schedules of this function.
+    """
+    _set_paused(invocation, names, is_paused=False)
+
+
+@click.command("rm", cls=Subcommand, examples=("raftq schedules rm 4x2k9f01",))
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@dry_run_option
+@connection_options
+@click.pass_obj
+def remove(invocation: Invocation, ids: tuple[str, ...]) -> None:
+    """Delete schedules. Jobs that they have already enqueued are kept.
+
+    A schedule declared in code is recreated when a worker starts: remove it from the code, or pause it.
+    """
+    from raftq.cli.reports import report_count
+    from raftq.cli.targets import read_tasks
+    from raftq.jobs.scheduling.scheduler import SCHEDULES
+
+    with invocation.client() as client:
+        tasks = read_tasks(client, ids)
+        # Check the queue and not the value, so that a schedule with an invalid value can be deleted.
+        _refuse_unknown({task.id for task in tasks if not task.queue.endswith(SCHEDULES)})
+        client.modify(deletes=tasks, dry_run=invocation.dry_run)
+        report_count(invocation, len(tasks), "deleted")
+
+
+def _set_paused(invocation: Invocation, names: tuple[str, ...], *, is_paused: bool) -> None:
+    """Pause or resume schedules. A resumed schedule does not backfill skipped runs."""
+    from msgspec.structs import replace
+
+    from raftq.jobs.scheduling.scheduler import read_schedule
+
+    with invocation.client() as client:
+        now_ms = client.time()
+        changes, unchanged = [], []
+        unknown = set(names)
+        for task in _read_schedules(invocation, client, ""):
+            schedule = read_schedule(task)
+            if {task.id, schedule.queue}.isdisjoint(names):
+                continue
+            unknown -= {task.id, schedule.queue}
+            if schedule.paused == is_paused:  # a new due time would drop a run that is overdue
+                unchanged.append(task)
+                continue
+            updated = replace(schedule, paused=is_paused).with_next_due(now_ms)
+            # A schedule without further runs becomes ready now, so that a worker deletes it.
+            at = now_ms if updated.due is None else updated.due
+            changes.append(task.change(value=updated.value(), at=at))
+        _refuse_unknown(unknown)
+        changed = (
+            client.modify(changes=changes, dry_run=invocation.dry_run).changed if changes else []
+        )
+        _print_schedules(invocation, client, [*changed, *unchanged])
+
+
+def _refuse_unknown(names: set[str]) -> None:
+    """Raise NotFound if there are any ``names``, which belong to no schedule."""
+    from raftq.errors import NotFound
+
+    if names:
+        raise NotFound(
+            f"there is no schedule {', '.join(sorted(names))}; raftq schedules lists them"
+        )
+
+
+def _tasks_of(client: "Client", queue: str) -> "Iterator[Task]":
+    """Yield the tasks of a queue, reading a few at a time, because a task that is not a schedule may be very large."""
+    ids = [task.id for task in client.tasks(queue, limit=MAX_SCHEDULES, omit_values=True)]
+    for start in range(0, len(ids), MAX_VALUES_PER_READ):
+        batch = ids[start : start + MAX_VALUES_PER_READ]
+        yield from client.tasks(id=batch, limit=len(batch))
+
+
+def _read_schedules(invocation: Invocation, client: "Client", prefix: str) -> "list[Task]":
+    """Return the schedules of all apps, sorted by next run. Warn about tasks that are not valid schedules."""
+    from raftq.cli.subcommands.queues import MAX_QUEUES
+    from raftq.errors import InvalidRequest
+    from raftq.jobs.scheduling.scheduler import SCHEDULES, read_schedule
+
+    tasks = []
+    for queue in client.queues(prefix=prefix, limit=MAX_QUEUES):
+        if not queue.name.endswith(SCHEDULES):
+            continue
+        for task in _tasks_of(client, queue.name):
+            try:
+                read_schedule(task)
+            except InvalidRequest as error:
+                invocation.say(str(error))
+            else:
+                tasks.append(task)
+    return sorted(tasks, key=lambda task: task.at)
+
+
+def _print_schedules(invocation: Invocation, client: "Client", tasks: "list[Task]") -> None:
+    from raftq.cli import columns
+
+    now_ms = client.time() if invocation.printer.is_table else 0
+    invocation.printer.rows(columns.SCHEDULES, tasks, now_ms=now_ms)
+    if invocation.dry_run:
+        invocation.say("dry run, nothing was changed")

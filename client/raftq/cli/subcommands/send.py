@@ -1,0 +1,100 @@
+"""``raftq send``: send a signal, which a workflow awaits with ``flow.receive(NAME)``."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.error_messages import NOTHING, OK, OUTCOME_UNKNOWN
+from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.option_types import DURATION
+from raftq.wire.command_line import command_line
+from raftq.wire.printable import printable
+
+if TYPE_CHECKING:
+    from raftq import Client
+
+
+@click.command(
+    "send",
+    cls=Subcommand,
+    examples=(
+        "raftq send 4x2k9f01 approval true --by ada --wait 10s",
+        "raftq send /shop/order paid --task-key order-17",
+        """raftq send 4x2k9f01 decision '{"refund": 20}'""",
+    ),
+)
+@click.argument("id_", metavar="ID|FUNCTION")
+@click.argument("name")
+@click.argument("value", default="true")
+@click.option(
+    "--id", "signal_id", default="", help="Of signals with this name and id, only the first counts."
+)
+@click.option(
+    "--task-key", default="", help="Send it to the workflow of FUNCTION that has this key."
+)
+@click.option("--by", default="", help="The person for whom you send it, shown in the timeline.")
+@click.option(
+    "--wait", type=DURATION, help="Wait up to this long until the workflow has consumed it."
+)
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation,
+    /,
+    id_: str,
+    name: str,
+    value: str,
+    task_key: str,
+    wait: float | None,
+    **options: Any,
+) -> int:
+    """Send the signal NAME to a workflow, even before it waits for it.
+
+    VALUE is JSON or plain text, by default true. The exit code is 4 if the signal is dropped, as when the
+    workflow has ended or failed, and 7 if it is still unread after --wait.
+    """
+    from raftq.cli.subcommands.put import parse_value
+    from raftq.errors import OutcomeUnknown
+
+    answer = parse_value(value.encode())
+    is_plain_text = answer == value  # it is not JSON, such as no or False
+    if is_plain_text and value.lower() in {"false", "none", "no", "n"}:
+        raise click.UsageError(
+            f"{value} would be a string, which a workflow treats as true: write false, or '\"{value}\"' for the text."
+        )
+    selection: dict[str, Any] = {"workflow": id_, "key": task_key} if task_key else {"id": id_}
+    with invocation.client() as client:
+        awaited = _awaited_signals(client, selection)
+        try:
+            reply = client.signal_workflow(name, answer, **selection, **options, wait=wait or 0)
+        except OutcomeUnknown as error:
+            return _undecided(error.detail, options["signal_id"] or error.idempotency_key)
+    why = f": {printable(reply.reason)}" if reply.reason else ""
+    if not reply.accepted:
+        click.echo(f"dropped{why}", err=True)
+        return NOTHING
+    if awaited and name not in awaited and reply.state != "consumed":
+        invocation.say(f"the workflow is waiting for {printable(' or '.join(awaited))}")
+    if reply.state in ("unread", "unknown"):
+        return _undecided(f"sent, but its state is {reply.state}{why}", reply.signal_id or "")
+    click.echo(reply.state or "sent", err=True)
+    return OK
+
+
+def _undecided(what: str, signal_id: str) -> int:
+    again = command_line("run the command again with --id", signal_id)
+    click.echo(f"{what}\n  next: {again}", err=True)
+    return OUTCOME_UNKNOWN
+
+
+def _awaited_signals(client: "Client", selection: dict[str, Any]) -> list[str]:
+    """Return the signals that a workflow is waiting for; none if the client may not read it."""
+    from raftq.errors import NotFound, PermissionDenied
+
+    try:
+        return [
+            name for it in client.workflows(**selection) if it.waits for name in it.waits.signals
+        ]
+    except (NotFound, PermissionDenied):
+        return []

@@ -1,0 +1,81 @@
+"""``raftq tasks``: list tasks."""
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.suggestions import warn_if_unknown_queue
+
+
+@click.command(
+    "tasks",
+    cls=Subcommand,
+    examples=(
+        "raftq tasks emails",
+        "raftq tasks emails --claimant ada@laptop -o wide",
+        "raftq tasks emails -o id | xargs raftq get --",
+        "raftq tasks --after 4x2k9f01",
+    ),
+)
+@click.argument("queue", required=False, default="")
+@click.option(
+    "--claimant", default="", metavar="NAME", help="Only tasks that this claimant has claimed."
+)
+@click.option("--id", "ids", multiple=True, metavar="ID", help="Only these tasks; repeatable.")
+@click.option(
+    "--task-key",
+    default="",
+    help="Only the latest task with this key, even if it has failed or finished.",
+)
+@click.option("--after", default="", metavar="ID", help="Only tasks that wait for task ID to end.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True)
+@click.option("--values", is_flag=True, help="Show the values of the tasks.")
+@table_options
+@connection_options
+@click.pass_obj
+def command(  # noqa: PLR0913 - one for each option
+    invocation: Invocation,
+    queue: str,
+    claimant: str,
+    ids: tuple[str, ...],
+    after: str,
+    limit: int,
+    *,
+    task_key: str,
+    values: bool,
+) -> None:
+    """List the tasks of QUEUE, tasks by id, or the tasks that wait for another one."""
+    from raftq.cli.columns import TASKS, TASKS_WITHOUT_VALUES
+
+    if not (queue or ids or after):
+        raise click.UsageError("Name a queue, or tasks with --id or --after.")
+    if after and (ids or claimant):
+        raise click.UsageError("--after cannot be used with --id or --claimant.")
+    if task_key and (ids or after):
+        raise click.UsageError("--task-key cannot be used with --id or --after.")
+    lists_whole_queue = not (ids or claimant or after or task_key)
+    printer = invocation.printer
+    with invocation.client() as client:
+        if after:  # not a cursor: it selects the tasks that wait for the task with this id
+            tasks = client.page(queue, after=after, limit=limit, omit_values=not values).tasks
+        else:
+            tasks = client.tasks(
+                queue=queue,
+                claimant=claimant,
+                id=list(ids),
+                key=task_key,
+                limit=limit,
+                omit_values=not values,
+            )
+        total = len(tasks)
+        if lists_whole_queue and total == limit:  # there may be more, so count them
+            total = sum(counts.tasks for counts in client.queues(exact=queue))
+        now_ms = client.time() if printer.is_table else 0
+        printer.rows(
+            TASKS if values else TASKS_WITHOUT_VALUES,
+            tasks,
+            now_ms=now_ms,
+            total=total,
+        )
+        if lists_whole_queue and not tasks:
+            warn_if_unknown_queue(invocation, client, queue)

@@ -1,0 +1,98 @@
+"""``raftq workflows``: list live and ended workflows."""
+
+from typing import Any, Final
+
+import click
+
+from raftq.cli.columns import Column, TableLayout, truncate, value_text
+from raftq.cli.commands import Subcommand
+from raftq.cli.documents import Document, document_of
+from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, spelled_path
+from raftq.cli.subcommands.history import say_what_is_missing
+from raftq.cli.suggestions import warn_if_unknown_queue
+from raftq.cli.times import local_clock
+from raftq.wire.printable import printable
+
+_MAX_ARGUMENT_CHARS: Final = 60
+
+
+def _column(name: str, header: str = "", **options: Any) -> Column:
+    def show(workflow: Any, _now_ms: int) -> str:
+        return printable(getattr(workflow, name))
+
+    return Column(name, header or name.upper(), show, **options)
+
+
+def _arguments(workflow: Any, _now_ms: int) -> str:
+    return truncate(value_text(workflow.arguments), _MAX_ARGUMENT_CHARS)
+
+
+def _document(workflow: Any) -> Document:
+    """Return all fields with formatted times, but the user's values as they are."""
+    document = document_of(workflow)
+    values = [name for name in ("arguments", "progress", "result") if name in document]
+    return document | {name: getattr(workflow, name) for name in values}
+
+
+_WORKFLOWS: Final = TableLayout(
+    "workflow",
+    "id",
+    (
+        _column("id"),
+        _column("workflow", "FUNCTION"),
+        _column("key", only_if_any=True, min_chars=12),
+        _column("group", only_if_any=True, min_chars=8),
+        Column("created", "CREATED", lambda it, _: local_clock(it.created), spare=True),
+        Column(
+            "ended", "ENDED", lambda it, _: local_clock(it.ended) if it.ended else "", wide=True
+        ),
+        _column("state", wide=True),
+        _column("status", min_chars=30),
+        Column("arguments", "ARGUMENTS", _arguments, wide=True),
+    ),
+    _document,
+)
+
+
+@click.command(
+    "workflows",
+    cls=Subcommand,
+    examples=(
+        "raftq workflows",
+        "raftq workflows /shop/order --group acme --state failed",
+        "raftq workflows --key-prefix order-17",
+        "raftq workflows --signal approval",
+    ),
+)
+@click.argument("function", default="")
+@filter_options([*ACTIVE_STATES, *FINAL_STATES])
+@click.option("--key-prefix", metavar="TEXT", help="Only workflows whose key begins with this.")
+@click.option(
+    "--signal", metavar="NAME", help="Only workflows that wait for this signal; '*' for any."
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=50,
+    show_default=True,
+    help="Maximum number of workflows.",
+)
+@click.option("--cursor", help="Continue an earlier list.")
+@table_options
+@connection_options
+@click.pass_obj
+def command(invocation: Invocation, /, function: str, **filters: Any) -> None:
+    """List live and ended workflows, the newest first.
+
+    FUNCTION is the queue of a workflow function, such as /shop/order. A workflow that is no longer kept is listed while
+    the job history has it. To see one in detail: raftq get ID, or raftq history --id ID.
+    """
+    filters = {name: value for name, value in filters.items() if value}
+    with invocation.client() as client:
+        function = spelled_path(client, function)
+        page = client.workflows(function, **filters)
+        invocation.printer.rows(_WORKFLOWS, page)
+        say_what_is_missing(invocation, page)
+        if function and not (page or client.workflows(function, limit=1)):
+            warn_if_unknown_queue(invocation, client, function)

@@ -1,0 +1,297 @@
+"""Where a workflow can be forked, the journal of its fork, and the advice to fork it. Pure.
+
+A fork at step N begins with a copy of the journal:
+
+    head    the entries up to the one that records step N - 1. That one has ``Entry.fork``: the *fork point* is where
+            the body has asked for the last of its commands
+    tail    the events from there to step N, or to a cancellation; then the late results of the steps before N,
+            and the later signals that the original has not read
+    redo    the steps before N that are still open begin again, with the idempotency keys that they had
+
+The tail has only events. The code that handles them has new random values and today's patches.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftq.wire.command_line import command_line
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.entries import Entry, Event, Row
+from raftq.wire.journal.signals import SignalLog
+
+MAX_PREDECESSORS: Final = 100
+# Each search for an obstacle reads the whole journal, and going back before one can reveal another.
+_MAX_SEARCHES: Final = 10
+_FAILURES: Final = (wire.Failed, wire.Stopped)
+
+
+def fork_command(id_: str, step: int = 0) -> str:
+    """Return the command that forks a workflow at a step; 0 is the default."""
+    return command_line("raftq fork", id_, options=f"--step {step}" if step else "")
+
+
+def fork_advice(id_: str, why: str, original: str = "", step: int = 0) -> str:
+    """Return the line that refuses a requeue. It names the fork of the workflow ``original``, or else of ``id_``."""
+    return f"{id_} cannot be requeued: {why}. Instead, run: {fork_command(original or id_, step)}"
+
+
+class Obstacle(NamedTuple):
+    """Why a fork cannot reuse the step ``number``."""
+
+    number: int
+    reason: str
+
+
+class _Cut(NamedTuple):
+    """What a fork keeps of a journal. ``is_early`` if the tail ends before the entry with the fork's step."""
+
+    head: list[Entry]
+    tail: list[Entry]
+    time: int
+    is_early: bool
+
+
+def rows_of(entries: Sequence[Entry]) -> list[Row]:
+    """Return the commands of a journal. That with the number 1 comes first."""
+    return [row for entry in entries for row in entry.commands]
+
+
+def _events_of(entries: Sequence[Entry]) -> Iterator[Event]:
+    return (event for entry in entries for event in entry.events)
+
+
+def _is_interruption(event: Event, rows: Sequence[Row]) -> bool:
+    """Return whether an event cancels the body."""
+    if isinstance(event, wire.Done):
+        return wire.is_timeout(rows[event.number - 1])
+    return isinstance(event, wire.Cancel | wire.Full)
+
+
+def _is_fork(event: Event) -> bool:
+    return isinstance(event, wire.Redo) and bool(event.predecessors)
+
+
+def _cut(entries: Sequence[Entry], step: int) -> _Cut:
+    rows, count, begin = rows_of(entries), 0, 0
+    head = [Entry(entries[0].time)]
+    while count < step - 1:
+        count, begin = count + len(entries[begin].commands), begin + 1
+    if begin:
+        last = entries[begin - 1]
+        kept = last.commands[: len(last.commands) - (count - step + 1)]
+        head = [*entries[: begin - 1], replace(last, commands=kept)]
+    tail: list[Entry] = []
+    late: list[Event] = []
+    time, is_cut, is_early = head[-1].time, count >= step, count < step
+    for entry in entries[begin:]:
+        if is_cut:
+            late += entry.events
+            continue
+        ends = [_is_interruption(event, rows) or _is_fork(event) for event in entry.events]
+        size = ends.index(True) if any(ends) else len(ends)
+        cancelled = [] if any(ends) else entry.cancelled  # for the timeline
+        tail += [Entry(entry.time, entry.events[:size], cancelled=cancelled)] if size else []
+        late += entry.events[size:]
+        time, is_cut = entry.time, any(ends) or bool(entry.commands)
+        is_early = any(ends) or not entry.commands
+    tail += [Entry(time, [done]) for done in _late_results(late, rows[: step - 1])]
+    return _Cut(head, tail, time, is_early)
+
+
+def _late_results(events: Sequence[Event], rows: Sequence[Row]) -> list[wire.Done]:
+    """Return the results of ``rows``. Timers that fired before one of them are included, so a race keeps its winner."""
+    done = [
+        event
+        for event in events
+        if isinstance(event, wire.Done)
+        and event.number <= len(rows)
+        and not wire.is_timeout(rows[event.number - 1])
+    ]
+    while done and rows[done[-1].number - 1].kind == "timer":
+        done.pop()
+    return done
+
+
+def obstacle(entries: Sequence[Entry], step: int) -> Obstacle | None:
+    """Return the first step that a fork at ``step`` could not reuse, if there is one."""
+    return min(_obstacles(entries, step), default=None) if step > 1 else None
+
+
+def _obstacles(entries: Sequence[Entry], step: int) -> Iterator[Obstacle]:
+    rows, cut = rows_of(entries), _cut(entries, step)
+    for row in rows[min(step, len(rows)) - 1 :]:  # nothing can follow the last undos
+        if 0 < row.undoes < step:  # the fork would go on with a payment that was refunded
+            yield Obstacle(row.undoes, "was compensated")
+    for event in _events_of(cut.tail) if cut.is_early else ():
+        if isinstance(event, wire.Redo) and event.numbers:  # it would get a new idempotency key
+            yield Obstacle(min(event.numbers), "has failed")
+    ended = {event.number for event in _events_of(entries) if isinstance(event, _FAILURES)}
+    for number in _open_numbers([*cut.head, *cut.tail]):
+        # A second child would repeat what the first has done, or is still doing.
+        kind = rows[number - 1].kind
+        if kind == "workflow" or (kind in ("job", "enqueue") and number not in ended):
+            yield Obstacle(number, "is a child that has not succeeded")
+
+
+def _open_numbers(entries: Sequence[Entry]) -> set[int]:
+    numbers, count = set[int](), 0
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, wire.Redo):
+                numbers.clear()
+            elif isinstance(event, (wire.Done, *_FAILURES)):
+                numbers.discard(event.number)
+        numbers.update(range(count + 1, count + len(entry.commands) + 1))
+        count += len(entry.commands)
+    return numbers
+
+
+def default_step(entries: Sequence[Entry]) -> int:
+    """Return the step at which a workflow has failed or was cancelled, or the last before it at which it can be forked.
+
+    It is one more than the number of steps if the fork can reuse them all. It is 0 if too many obstacles follow from
+    each other.
+    """
+    rows, count, failed = rows_of(entries), 0, 0
+    step, last_failure = len(rows) + 1, 0
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, wire.Failed):
+                last_failure = event.number
+            elif isinstance(event, wire.Redo):
+                failed = event.failed
+            elif isinstance(event, wire.Full):  # any longer copy might be too long again
+                return 1
+            elif _is_interruption(event, rows):
+                step = min(step, failed or count + 1)
+        if entry.commands:
+            count, failed, last_failure = count + len(entry.commands), 0, 0
+        elif entry.outcome == "failed":  # a cancellation may come before the failure is recorded
+            failed, last_failure = failed or last_failure, 0
+    return _last_without_obstacle(entries, min(step, failed or step))
+
+
+def _last_without_obstacle(entries: Sequence[Entry], step: int) -> int:
+    for _ in range(_MAX_SEARCHES):
+        if (found := obstacle(entries, step)) is None:
+            return step
+        step = found.number
+    return 0
+
+
+def repeated_success(entries: Sequence[Entry], step: int) -> int:
+    """Return the first step from ``step`` on that has succeeded and was not compensated, or 0.
+
+    A child workflow counts even if it has failed, because a fork would repeat its steps.
+    """
+    rows = dict(enumerate(rows_of(entries), 1))
+    done = {event.number for event in _events_of(entries) if isinstance(event, wire.Done)}
+    undone = {rows[number].undoes for number in done} & rows.keys()
+    # An undo names the first number of a step that has succeeded only after a requeue.
+    requeued = Counter(rows[number].name for number in undone - done if number >= step)
+    for number, row in rows.items():
+        if number < step or number in undone or row.undoes or row.kind == "timer":
+            continue
+        if number in done and requeued[row.name]:
+            requeued[row.name] -= 1
+        elif number in done or row.kind == "workflow":
+            return number
+    return 0
+
+
+def later_signals(entries: Sequence[Entry], step: int) -> tuple[list[wire.Signal], list[str]]:
+    """Of the signals after the fork point, return the unread ones, and the names of those that must be sent again.
+
+    If one was read, no other with its name is kept: the second half of a double click would approve the fork's new work.
+    Nor is any from a full journal, which they might fill again.
+    """
+    cut = _cut(entries, step) if _has_started(entries) else _Cut([], [], 0, is_early=False)
+    kept = len(SignalLog([*cut.head, *cut.tail]).signals)
+    later = SignalLog(entries).signals[kept:]
+    is_full = any(isinstance(event, wire.Full) for event in _events_of(entries))
+    lost = {it.name for it in later if is_full or it.state == "consumed"}
+    unread = [it for it in later if it.state == "unread" and it.name not in lost]
+    return [wire.Signal(it.name, it.value, it.id, it.sender, it.by) for it in unread], sorted(lost)
+
+
+def _has_started(entries: Sequence[Entry]) -> bool:
+    return any(isinstance(event, wire.Start) for event in _events_of(entries))
+
+
+def has_failed(entries: Sequence[Entry]) -> bool:
+    """Return whether a journal ends with the workflow's failure. A dead letter without one was only interrupted."""
+    last = _events_of(entries[-1:])
+    return any(isinstance(event, wire.Redo) and not event.predecessors for event in last)
+
+
+def unfinished_undo(entries: Sequence[Entry]) -> int:
+    """Return the number of the step whose compensation a requeue would retry, or 0."""
+    rows = rows_of(entries)
+    redos = [event for event in _events_of(entries[-1:]) if isinstance(event, wire.Redo)]
+    numbers = _open_numbers(entries).union(*[redo.numbers for redo in redos])
+    return max([rows[number - 1].undoes for number in numbers], default=0)
+
+
+def deadline_of(entries: Sequence[Entry]) -> int | None:
+    """Return when a timeout would cancel the steps that a requeue repeats, in the cluster's milliseconds, if one would.
+
+    That is the workflow's own timeout, or that of a ``receive`` or an ``asyncio.timeout`` that was running when a step
+    failed. The failure has cancelled its timer or hidden its error, but a requeue takes the failure back.
+    """
+    rows = rows_of(entries)
+    times = [row.arguments for row in rows if wire.is_timeout(row)][-1:]
+    redone = {
+        n
+        for event in _events_of(entries[-1:])
+        if isinstance(event, wire.Redo)
+        for n in event.numbers
+    }
+    closed, cancelled, has_step_failed = set[int](), set[int](), False
+    for entry in entries:
+        for event in entry.events:
+            has_step_failed |= isinstance(event, _FAILURES) and event.number in redone
+            if isinstance(event, wire.Done) and not has_step_failed:
+                closed.add(event.number)
+        # Each failure records the cancellation again, so an earlier record of it was taken back too.
+        if has_step_failed:
+            cancelled.difference_update(entry.cancelled)
+        else:
+            cancelled.update(entry.cancelled)
+    closed |= cancelled
+    for number, row in enumerate(rows, 1):
+        is_timeout = row.digest.startswith((wire.ASYNCIO_TIMEOUT, wire.SIGNAL_TIMEOUT))
+        if row.kind == "timer" and is_timeout and number not in closed:
+            times.append(row.arguments)
+    return min(times, default=None)
+
+
+def copy_of(entries: Sequence[Entry], id_: str) -> list[Entry]:
+    """Return the journal of the workflow ``id_`` for another task, whose replay must see the same ``flow.id``."""
+
+    def named(event: Event) -> Event:
+        return replace(event, id=event.id or id_) if isinstance(event, wire.Start) else event
+
+    return [replace(entry, events=list(map(named, entry.events))) for entry in entries]
+
+
+def forked_journal(
+    entries: Sequence[Entry], id_: str, step: int, seed: str, fork_id: str
+) -> list[Entry]:
+    """Return the journal of ``fork_id``, a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
+    unread, _ = later_signals(entries, step)
+    if not _has_started(entries):
+        return [Entry(entries[-1].time, [signal]) for signal in unread]
+    cut = _cut(copy_of(entries, id_), step)
+    forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
+    earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
+    redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
+    return [
+        *cut.head[:-1],
+        replace(cut.head[-1], fork=seed, fork_id=fork_id),
+        *cut.tail,
+        *[Entry(cut.time, [signal]) for signal in unread],
+        Entry(cut.time, [redo]),
+    ]

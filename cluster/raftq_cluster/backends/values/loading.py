@@ -1,0 +1,210 @@
+"""Replace references by bytes in everything that leaves the backend: outcomes, query results, exports and digests.
+
+If a value is damaged beyond repair, a claim leaves its task out, so that the other tasks are still delivered. Everything
+else fails with an error that names the task.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final
+
+from raftq_cluster.backends.api import (
+    MAX_LISTING_BYTES,
+    UNAVAILABLE,
+    UNKNOWN,
+    VALUE_DAMAGED,
+    BackendError,
+    ReadRequest,
+    Sink,
+    TaskPage,
+)
+from raftq_cluster.backends.sinks import call_sink
+from raftq_cluster.backends.values import references
+from raftq_cluster.backends.values.references import Reference
+from raftq_cluster.backends.values.source import Loaded, ValueSource
+from raftq_cluster.core import outcomes as out
+from raftq_cluster.core.outcomes import Outcome, ValueRow
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.core.snapshots.digest import IncrementalDigest
+from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.task_logs import describe_value
+
+# An export loads values when it has this many bytes of them, or this many records.
+BATCH_BYTES: Final = 1 << 20
+BATCH_RECORDS: Final = 200
+# Responses to these outcomes show no values. As in a replay, their rows may lack them.
+_WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
+
+
+class ValueLoader:
+    """Loads values through ``reader``. ``on_omitted`` is called before a sink gets a claim that lacks a task."""
+
+    def __init__(self, reader: ValueSource, on_omitted: Callable[[], None]) -> None:
+        self._reader = reader
+        self._on_omitted = on_omitted
+        self._late_sinks: dict[asyncio.Task[None], None] = {}
+
+    # --- outcomes -------------------------------------------------------------------------------
+
+    def call_sink(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
+        """Call a sink with loaded outcomes: at once if the page cache has their values, otherwise after the read."""
+        if self._reader.has_references() and references.in_result(outcomes):
+            outcomes = [
+                references.replace_in_result(outcome, references.omit)
+                if type(outcome) in _WITHOUT_VALUES
+                else outcome
+                for outcome in outcomes
+            ]
+            wanted = references.in_result(outcomes)
+            loaded = self._reader.read_cached(wanted)
+            if missing := [reference for reference in wanted if reference[1] not in loaded]:
+                task = self._reader.spawn(self._call_later(sink, index, outcomes, loaded, missing))
+                self._late_sinks[task] = None
+                task.add_done_callback(self._late_sinks.pop)
+                return
+            if wanted:
+                outcomes = references.replace_in_result(outcomes, loaded.__getitem__)
+        call_sink(sink, index, outcomes)
+
+    async def _call_later(
+        self,
+        sink: Sink,
+        index: int,
+        outcomes: Sequence[Outcome],
+        loaded: Loaded,
+        missing: Sequence[Reference],
+    ) -> None:
+        loaded |= await self._reader.read(missing)
+        if any(stored not in loaded for _, stored in missing):
+            outcomes = [self._without_unreadable(outcome, loaded) for outcome in outcomes]
+            self._on_omitted()
+        call_sink(sink, index, references.replace_in_result(outcomes, loaded.__getitem__))
+
+    def _without_unreadable(self, outcome: Outcome, loaded: Loaded) -> Outcome:
+        """Leave a task out of a claim only if a retry could not deliver it either."""
+        reader = self._reader
+        missing = [one for one in references.in_result(outcome) if one[1] not in loaded]
+        if isinstance(outcome, out.Claimed):
+            outcome = type(outcome)(
+                tuple(row for row in outcome.tasks if _is_readable(row, loaded))
+            )
+            missing = [
+                it for it in missing if reader.is_current(*it) and not reader.is_damaged(*it)
+            ]
+        return out.NotDone(UNKNOWN, _unreadable(missing[0][0])) if missing else outcome
+
+    async def wait_for_sinks(self) -> None:
+        """Wait until the sinks of all entries that are applied by now have been called."""
+        if self._late_sinks:
+            await asyncio.wait(list(self._late_sinks))
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    async def query(self, request: ReadRequest, answer: Awaitable[Any]) -> Any:
+        """Await the result of a query, and return it with its values, except those above ``Tasks.max_value_bytes``.
+
+        Raises:
+            BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
+        """
+        # A listing collects its rows from the changing state.
+        with self._reader.held(includes_future=True):
+            result = await answer
+            wanted = references.in_result(result) if self._reader.has_references() else []
+            query = request.query if isinstance(request, TaskPage) else request
+            if isinstance(query, Tasks):
+                wanted = [one for one in wanted if len(one[1]) <= query.max_value_bytes]
+            if not wanted:
+                return result
+            if (size_bytes := sum(len(stored) for _, stored in wanted)) > MAX_LISTING_BYTES:
+                detail = (
+                    f"the listed values have {size_bytes} bytes, and max_listing_bytes is"
+                    f" {MAX_LISTING_BYTES}; ask for fewer, or omit_values"
+                )
+                raise BackendError("too_large", detail)
+            loaded = await self._read_all(wanted)
+        return references.replace_in_result(result, lambda stored: loaded.get(stored, stored))
+
+    def rows(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
+        """See ``Backend.load_values``."""
+        return self._reader.spawn(self._load_rows(list(rows)))
+
+    async def _load_rows(self, rows: list[ValueRow]) -> list[ValueRow | None]:
+        loaded = await self._reader.read(references.in_result(rows))
+        return [
+            references.replace_in_result(row, loaded.__getitem__)
+            if _is_readable(row, loaded)
+            else None
+            for row in rows
+        ]
+
+    async def records(
+        self, batches: Iterable[Sequence[Record]]
+    ) -> AsyncGenerator[Sequence[Record], None]:
+        """Yield the records of a snapshot with their values, each in a list of its own. Close it if you stop early.
+
+        An empty batch is passed on, because it lets the caller pause during a long search for the next record.
+        Only the files that exist at the start are kept until the end. The copy of a prefix reads the changing state, so
+        it fails with ``unavailable`` if a later file is deleted between two of its records.
+
+        Raises:
+            BackendError: ``value_damaged``; ``unavailable``.
+        """
+        with self._reader.held():
+            waiting: list[Record] = []
+            size_bytes = 0
+            for batch in batches:
+                if not batch:
+                    yield batch
+                for record in batch:
+                    waiting.append(record)
+                    size_bytes += sum(len(stored) for _, stored in references.in_records([record]))
+                    if not 0 < size_bytes < BATCH_BYTES or len(waiting) >= BATCH_RECORDS:
+                        for loaded in await self._load_records(waiting):
+                            yield [loaded]
+                        waiting, size_bytes = [], 0
+            for loaded in await self._load_records(waiting):
+                yield [loaded]
+
+    async def complete(self, digest: IncrementalDigest, is_wanted: Callable[[], bool]) -> bool:
+        """Run a digest to its end, or until it is no longer wanted. This reads every value, and so finds all damage.
+
+        If a value cannot be read, ``digest.result`` stays "". Return whether this node has damaged values.
+        """
+        with self._reader.held():
+            is_intact = True
+            while is_wanted() and (next(digest, True) is None or digest.unloaded):
+                try:
+                    digest.add_loaded(await self._load_records(digest.unloaded))
+                except BackendError:
+                    is_intact = False
+                    digest.add_loaded([])
+                await asyncio.sleep(0)
+            if not is_intact:
+                digest.result = ""
+        return not is_intact and bool(self._reader.damaged)
+
+    async def _load_records(self, records: list[Record]) -> list[Record]:
+        wanted = references.in_records(records)
+        if not wanted:
+            return records
+        return references.replace_in_records(records, (await self._read_all(wanted)).__getitem__)
+
+    async def _read_all(self, wanted: Sequence[Reference]) -> Loaded:
+        loaded = await self._reader.read(wanted)
+        missing = [(id_, stored) for id_, stored in wanted if stored not in loaded]
+        for id_, stored in missing:
+            if self._reader.is_damaged(id_, stored):
+                detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
+                raise BackendError(VALUE_DAMAGED, detail)
+        if missing:  # the task has changed since, or there is no file descriptor or database
+            raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
+        return loaded
+
+
+def _is_readable(row: ValueRow, loaded: Loaded) -> bool:
+    return not isinstance(row.value, Stored) or row.value in loaded
+
+
+def _unreadable(id_: str) -> str:
+    return f"{describe_value(id_)} cannot be read by this node now"

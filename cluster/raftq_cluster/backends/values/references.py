@@ -1,0 +1,88 @@
+"""Find the references to values on disk in outcomes, query results and snapshot records, and replace them. Pure."""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, TypeAlias
+from zlib import crc32
+
+from raftq_cluster.core.outcomes import ChunkRow, TaskRow
+from raftq_cluster.core.snapshots.snapshot import CHUNK, TASK_KINDS, Record, reference_in
+from raftq_cluster.core.stored_value import Stored, Value
+
+Reference: TypeAlias = tuple[str, Stored]  # with the id of its task or chunk
+Replace: TypeAlias = Callable[[Stored], Value]
+
+_VALUE: Final = TaskRow._fields.index("value")
+_new: Final = tuple.__new__
+
+
+def in_result(result: Any) -> list[Reference]:
+    """Return the references of all rows of tasks and chunks within nested tuples and lists, in order."""
+    found: list[Reference] = []
+    _collect((result,), found)
+    return found
+
+
+def _collect(items: Iterable[Any], found: list[Reference]) -> None:
+    for item in items:
+        if type(item) is TaskRow:
+            if type(value := item[_VALUE]) is Stored:
+                found.append((item[0], value))
+        elif type(item) is ChunkRow:
+            if type(item.value) is Stored:
+                found.append((item.id, item.value))
+        elif isinstance(item, (tuple, list)) and item:
+            _collect(item, found)
+
+
+def replace_in_result(result: Any, replace: Replace) -> Any:
+    """Return a copy of nested tuples and lists, in which the references of rows are replaced."""
+    kind = type(result)
+    if kind is TaskRow:
+        return _new(TaskRow, _replaced(result, replace))
+    if kind is ChunkRow:
+        return _new(ChunkRow, _replaced_chunk(result, replace))
+    if kind is list:
+        return [replace_in_result(item, replace) for item in result]
+    if isinstance(result, tuple):
+        return _new(kind, [replace_in_result(item, replace) for item in result])
+    return result
+
+
+def in_records(records: Iterable[Record]) -> list[Reference]:
+    """Return the references in the records of tasks and chunks, in order."""
+    return list(filter(None, map(reference_in, records)))
+
+
+def replace_in_records(records: Iterable[Record], replace: Replace) -> list[Record]:
+    """Return the records with their references replaced. ``replace`` is called in the order of the records."""
+    return [
+        (*record[:-1], _replaced(record[-1], replace))
+        if record[0] in TASK_KINDS
+        else _replaced_chunk(record, replace)
+        if record[0] == CHUNK
+        else record
+        for record in records
+    ]
+
+
+def _replaced_chunk(chunk: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:
+    """Replace the value of a ``ChunkRow`` or a ``CHUNK`` record, which is its last item."""
+    return (*chunk[:-1], replace(chunk[-1])) if type(chunk[-1]) is Stored else chunk
+
+
+def _replaced(row: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:
+    value = row[_VALUE]
+    if type(value) is not Stored:
+        return row
+    return (*row[:_VALUE], replace(value), *row[_VALUE + 1 :])
+
+
+def omit(_stored: Stored) -> bytes:
+    """Replace a reference by an empty value."""
+    return b""
+
+
+def is_value_of(stored: Stored, value: bytes) -> bool:
+    """Return whether bytes have the length and the CRC that a reference expects."""
+    _, _, crc, size = stored.location()
+    return len(value) == size and crc32(value) == crc

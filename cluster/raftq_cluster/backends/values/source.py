@@ -1,0 +1,77 @@
+"""The interface between the loader and the place where a backend keeps large values."""
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+
+from raftq_cluster.backends.values.references import Reference
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.task_logs import describe_value
+
+_log: Final = logging.getLogger(__name__)
+
+MAX_DAMAGED: Final = 10_000  # ids that are remembered
+
+Loaded: TypeAlias = dict[Stored, bytes]  # lacks the values that could not be read
+Result = TypeVar("Result")
+
+
+class SpillLimits(NamedTuple):
+    """Which values go to disk, and when. Nodes of one cluster need not agree on this."""
+
+    min_value_bytes: int = 512  # a reference takes about 100 bytes of memory
+    young_bytes: int = 8 << 20  # the newest large values, which stay in memory
+    batch_bytes: int = 2 << 20  # writing begins when this much is older
+
+
+class ValueSource(ABC):
+    """Where a ``ValueLoader`` reads the values of the state that ``machine`` returns: in files, or in PostgreSQL."""
+
+    def __init__(self, machine: Callable[[], Machine]) -> None:
+        self._machine = machine
+        self.damaged: dict[str, Stored] = {}
+        """The values that are damaged and not repaired, by the id of their task or chunk."""
+
+    @abstractmethod
+    def has_references(self) -> bool:
+        """Return False only if no outcome or result can contain a reference."""
+
+    @abstractmethod
+    def held(self, *, includes_future: bool = False) -> AbstractContextManager[None]:
+        """Keep the values that are in use now readable, and with ``includes_future`` later ones too."""
+
+    @abstractmethod
+    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Run ``work`` as a task that ``close`` waits for. The values that are in use now stay until it ends."""
+
+    @abstractmethod
+    async def read(self, references: Sequence[Reference]) -> Loaded:
+        """Return all values that can be read."""
+
+    def read_cached(self, _references: Sequence[Reference], /) -> Loaded:
+        """Return those values that are available without waiting."""
+        return {}
+
+    def is_current(self, id_: str, stored: Stored) -> bool:
+        """Return whether a task or chunk still exists and has this reference."""
+        holder = self._machine().holder(id_)
+        value = None if holder is None else holder.value
+        return isinstance(value, Stored) and value.packed == stored.packed
+
+    def is_damaged(self, id_: str, stored: Stored) -> bool:
+        """Return whether a value that ``read`` has not returned is damaged, and its task still has it."""
+        is_listed = id_ in self.damaged or len(self.damaged) >= MAX_DAMAGED
+        return is_listed and self.is_current(id_, stored)
+
+    def _note_damaged(self, id_: str, stored: Stored, error: object) -> None:
+        is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
+        if is_new and self.is_current(id_, stored):
+            self.damaged[id_] = stored
+            _log.error("%s cannot be read: %s", describe_value(id_), error)
+
+    def forget_unused(self) -> None:
+        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}

@@ -1,0 +1,1 @@
+"""Keep one tenant or prefix from using up what all share: connections, memory, CPU time and storage."""

@@ -1,0 +1,73 @@
+"""Validate the tasks that applications have inserted by SQL, with the code that validates the inserts of the API.
+
+The SQL function ``insert`` catches the usual mistakes early, but this module decides what enters the log.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Raw
+
+from raftq.wire import documents as wire
+from raftq.wire.formats import MalformedError, decode
+from raftq_cluster.backends.api import InboxTask, Load
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
+from raftq_cluster.service.access.worker_data import protected_queues
+from raftq_cluster.service.ids import id_source
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol.requests import modify_of
+from raftq_cluster.service.quotas.storage import StorageQuotas
+from raftq_cluster.service.refusals import Refusal
+
+_MAX_REASON_CHARS: Final = 500
+
+
+class SqlInsertValidator:
+    """Implements ``InsertValidator`` for a node with these limits."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
+        self.max_value_bytes = limits.max_value_bytes
+        self.max_stored_bytes = limits.max_stored_bytes
+        self.new_id = id_source()
+        # The quotas of the service, which is created after the backend.
+        self.storage: StorageQuotas | None = None
+
+    def fit_quotas(self, inserts: Sequence[op.Insert]) -> list[bool]:
+        storage = self.storage
+        return [True] * len(inserts) if storage is None else storage.fitting(inserts, self.limits)
+
+    def free_bytes(self, load: Load) -> int:
+        return min(self.limits.max_stored_bytes, load.max_memory.size_bytes) - load.memory_bytes
+
+    def validate(self, task: InboxTask) -> op.Insert | str:
+        try:
+            return self._insert_of(task)
+        except Refusal as refusal:
+            reason = refusal.detail
+        except MalformedError as error:
+            reason = str(error)
+        except Exception as error:  # noqa: BLE001 - the row would otherwise stop every node, at every start
+            reason = repr(error)
+        return reason[:_MAX_REASON_CHARS].encode(errors="replace").decode().replace("\0", "?")
+
+    def _insert_of(self, task: InboxTask) -> op.Insert:
+        document = decode(task.fields.encode(), wire.Insert, "json")
+        if task.is_json:
+            document.value = decode(task.value, Raw, "json")
+        else:
+            document.value_b64 = task.value
+        modify = modify_of(self, wire.ModifyRequest(inserts=[document]), "json")
+        (insert,) = modify.inserts
+        granted = permissions.INSERT | (permissions.CHANGE if task.may_change else 0)
+        refused = None
+        for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
+            if queue != insert.queue or not permission & granted:
+                refused = forbidden(permission, queue)
+        if any(protected_queues(modify)) and not task.may_change:
+            refused = forbidden(permissions.CHANGE, insert.queue)
+        if refused is not None:
+            raise Refusal(refused.code, refused.detail)
+        return insert._replace(is_new_id=task.is_new_id, options=())

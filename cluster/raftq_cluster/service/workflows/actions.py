@@ -1,0 +1,427 @@
+"""Start, signal, fork and read workflows for clients that know nothing of how they are stored.
+
+``raftq.wire.journal.entries`` defines the stored form. A start and a signal are each one modification. The other verbs check
+the client's permission on the workflow function, and then work on its queues with the node's own. That work consists of
+other verbs, which makes it the same on each backend and through shards.
+
+Clients write journals, so every reader goes through :meth:`Store.interpret` or ``compute``. They bound the
+input, and keep all but a little work off the event loop.
+"""
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar
+
+from msgspec import UNSET, Raw, Struct, json
+
+from raftq.wire import documents as wire
+from raftq.wire import workflows as api
+from raftq.wire.command_line import command_line
+from raftq.wire.formats import Format
+from raftq.wire.journal.entries import MAX_ENTRIES, MAX_JOURNAL_BYTES, Waits, valid_entries
+from raftq.wire.task_logs import LogPage, LogsRequest
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.operations import Operation
+from raftq_cluster.core.outcomes import Modified, Outcome
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+from raftq_cluster.core.queries import Statuses
+from raftq_cluster.core.tables.idempotency import WINDOW_MS
+from raftq_cluster.core.tables.task_state import role_of, work_queue_of
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute
+from raftq_cluster.service.protocol.task_logs import check_payload
+from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.workflows import listing
+from raftq_cluster.service.workflows.rules import (
+    ForkOf,
+    Logs,
+    for_format,
+    fork_journal,
+    fork_of,
+    fork_parts,
+    fork_refusal,
+    succession,
+    successor_of,
+    waits_of,
+    workflow_document,
+)
+from raftq_cluster.service.workflows.timelines import add_timeline
+
+Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
+"""Executes the verb with this name, with values in JSON."""
+
+MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
+_ID_BYTES: Final = 10
+_MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
+_CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
+# Of a journal. Workers stay below these, also with their reserve for compensations.
+MAX_READ_BYTES: Final = 3 * MAX_JOURNAL_BYTES // 2
+MAX_READ_ENTRIES: Final = 3 * MAX_ENTRIES // 2
+_MAX_READ_ITEMS: Final = 500_000  # entries, events and commands
+_RECORD_BYTES: Final = 32  # counted for each record, beside its value
+
+T = TypeVar("T")
+
+
+def size_of(page: LogPage) -> int:
+    """Return the size of a page for ``compute``."""
+    return sum(_RECORD_BYTES + len(record.value or b"") for record in page.records)
+
+
+class _Texts(Struct):
+    """The undecoded logs of a workflow. Without ``inbox``, the journal was not read to its end."""
+
+    entries: list[Raw] = []
+    inbox: LogPage | None = None
+    size_bytes: int = 0
+
+    def decoded(self) -> Logs:
+        entries = valid_entries(self.entries, _MAX_READ_ITEMS)
+        return Logs(entries, self.inbox if len(entries) == len(self.entries) else None)
+
+
+class Store:
+    """The tasks and logs of workflows, with the node's permissions and the client's quotas."""
+
+    def __init__(self, call: Call, client: ServiceApi) -> None:
+        self._call = call
+        self.client = client
+        self._service = client.with_permissions(
+            permissions.ALL & ~permissions.ADMIN, permissions.EVERYWHERE
+        )
+        self.index = client.status().index
+
+    async def ask(self, verb: str, document: wire.Document) -> Any:
+        self.index, reply = await self._call(self._service, verb, document)
+        return reply
+
+    async def require(self, permission: int, function: str) -> None:
+        if not await self.client.allows(permission, function):
+            raise refusal_of(forbidden(permission, function))
+
+    async def find(self, selection: api.WorkflowSelection, permission: int) -> wire.Task | None:
+        """Return the task of a workflow. Without the permission, an id alone finds nothing."""
+        _check_selection(selection)
+        if function := selection.workflow:
+            await self.require(permission, function)
+        task: wire.Task | None
+        if selection.key:
+            request = wire.TasksRequest(queue=function, key=selection.key)
+            task = next(iter((await self.ask("tasks", request)).tasks), None)
+        else:
+            task = await self.by_id(selection.id)
+        if task is None or task.kind != "workflow":
+            return None
+        own = work_queue_of(task.queue)
+        is_selected = own == function if function else await self.client.allows(permission, own)
+        return task if is_selected else None
+
+    async def by_id(self, id_: str) -> wire.Task | None:
+        # Unlike a listing by ids, this verb needs only the task's shard.
+        task: wire.Task | None = await self._unless_missing("task", wire.TaskRequest(id=id_))
+        return task
+
+    async def _unless_missing(self, verb: str, document: wire.Document) -> Any:
+        try:
+            return await self.ask(verb, document)
+        except Refusal as refusal:
+            if refusal.code != "task_not_found":
+                raise
+            return None
+
+    async def waits(self, task: wire.Task) -> Waits | None:
+        """Return what a workflow waits for, or None if it has no status."""
+        rows = (await self._service.read(Statuses(task.queue, (task.id,)))).value
+        return waits_of(rows[0].status) if rows else None
+
+    async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
+        """Modify only within a task's function. Since it was read, the task may have moved, or another have taken its id."""
+        function = work_queue_of(task.queue)
+        queues = task.queue, function, function + DEAD_LETTER_SUFFIX, function + FINISHED_SUFFIX
+        writer = self.client.with_permissions(permissions.ALL & ~permissions.ADMIN, *queues)
+        self.index, _ = await self._call(writer, "modify", document)
+
+    async def interpret(self, id_: str, function: Callable[[Logs], T], other_bytes: int = 0) -> T:
+        """Return what a pure function makes of a workflow's logs, and of ``other_bytes`` of data.
+
+        A tenant has one long journal in memory at a time.
+        """
+        texts = await self._texts(id_, QUICK_BYTES)
+        if texts.size_bytes <= QUICK_BYTES:
+            return await compute(self.client, other_bytes, partial(function, texts.decoded()))
+        del texts  # many requests may wait
+        async with self.client.quotas.long_journals[self.client.tenant]:
+            whole = await self._texts(id_, MAX_READ_BYTES)
+            return await compute(
+                self.client, whole.size_bytes + other_bytes, lambda: function(whole.decoded())
+            )
+
+    async def _texts(self, id_: str, max_bytes: int) -> _Texts:
+        """Read pages of a journal until they exceed ``max_bytes``. The inbox comes last, so no signal is in both."""
+        texts, position = _Texts(), 0
+        while texts.size_bytes <= max_bytes and len(texts.entries) <= MAX_READ_ENTRIES:
+            logs = await self._unless_missing("logs", LogsRequest(id=id_, journal=position))
+            if logs is None or (texts.entries and logs.journal.position != position):
+                break  # it was deleted, or has restarted
+            texts.entries += [record.value for record in logs.journal.records]
+            texts.size_bytes += size_of(logs.journal)
+            position = logs.journal.position + len(logs.journal.records)
+            if position == logs.journal.end:
+                if logs.inbox.start < logs.inbox.end:
+                    logs = await self._unless_missing("logs", LogsRequest(id=id_, inbox=0)) or logs
+                texts.inbox = logs.inbox
+                texts.size_bytes += size_of(logs.inbox)
+                break
+        return texts
+
+
+def _not_found(selection: api.WorkflowSelection) -> Refusal:
+    which = selection.id or f"{selection.workflow} with the key {selection.key!r}"
+    return Refusal("task_not_found", f"there is no workflow {which}")
+
+
+def _check_function(name: str) -> None:
+    check_queue(name, "workflow")
+    if len(name.encode()) > api.MAX_WORKFLOW_BYTES or work_queue_of(name) != name:
+        raise Refusal("invalid", f"{name} cannot be a workflow function", field="workflow")
+
+
+def _check_selection(selection: api.WorkflowSelection) -> None:
+    if bool(selection.id) == bool(selection.key) or (selection.key and not selection.workflow):
+        raise Refusal("invalid", "give either id, or workflow and key", field="id")
+    if selection.workflow:
+        _check_function(selection.workflow)
+
+
+def _json(value: object, field: str) -> Raw:
+    try:
+        return Raw(json.encode(value))
+    except (TypeError, RecursionError):  # MessagePack has more types
+        raise Refusal("invalid", f"{field} cannot be stored as JSON", field=field) from None
+
+
+def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
+    """Build a modification with one part. An error names the field without that part."""
+    try:
+        return requests.modify_of(service, modify, "json")
+    except Refusal as refusal:
+        refusal.field = refusal.field.rpartition("].")[2]
+        raise
+
+
+# --- start and signal -----------------------------------------------------------------------------
+
+
+def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format) -> Operation:
+    """Build the insert that starts a workflow. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
+    _check_function(document.workflow)
+    if "#" in document.arguments:
+        raise Refusal("invalid", "# is not the name of an argument", field="arguments")
+    value = _json(document.arguments, "arguments")
+    check_payload(bytes(value), "arguments")
+    insert = wire.Insert(
+        queue=document.workflow,
+        value=value,
+        kind="workflow",
+        key=document.key,
+        if_key_exists="keep",
+        delay_ms=document.delay_ms,
+        priority=document.priority,
+        group=document.group,
+    )
+    modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
+    return _operation_of(service, modify)
+
+
+def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflowReply:
+    """Return the reply to a start. Raises ``Refusal`` if the outcome is not a success."""
+    (task,) = responses.render_modify(index, outcome, fmt).inserted
+    return api.StartWorkflowReply(id=task.id, duplicate=task.duplicate is True)
+
+
+def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Format) -> Operation:
+    """Build the post that delivers a signal. Raises as :func:`start_of`."""
+    _check_selection(document)
+    post = wire.Post(
+        id=document.id or UNSET,
+        queue=document.workflow or UNSET,
+        key=document.key,
+        name=document.name,
+        value=_json(document.value, "value"),
+        signal_id=document.signal_id or document.idempotency_key,
+        by=document.by,
+    )
+    modify = wire.ModifyRequest(
+        posts=[post], claimant=document.claimant, idempotency_key=document.idempotency_key
+    )
+    return _operation_of(service, modify)
+
+
+def render_signal(index: int, outcome: Outcome, _: Format) -> api.DeliveryReply:
+    """Return the reply to a signal. Raises as :func:`render_start`."""
+    (posted,) = responses.checked(outcome, index, Modified).posted
+    if posted.accepted:
+        return api.DeliveryReply(id=posted.id, accepted=True)
+    how = "failed" if role_of(posted.queue) == "dead_letter" else "ended"
+    return api.DeliveryReply(id=posted.id, accepted=False, reason=f"the workflow has {how}")
+
+
+# --- fork -----------------------------------------------------------------------------------------
+
+
+async def fork(
+    call: Call, client: ServiceApi, document: api.ForkWorkflowRequest, _: Format
+) -> tuple[int, api.ForkWorkflowReply]:
+    """Start a workflow with the beginning of another's journal.
+
+    One modification makes the new task the original's only successor, and gives it the journal. If that does not fit,
+    the rest is copied afterwards. If this is interrupted, a retry or the next fork of the original completes it.
+
+    The fork's id is a hash of the request and its idempotency key. That is how a retry finds it.
+    """
+    store = Store(call, client)
+    names = [document.id, document.workflow, document.key, document.step, client.tenant]
+    names.append(document.idempotency_key or client.new_id())
+    new_id = blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
+    id_ = ""
+    for _try in range(MAX_TRIES):
+        try:
+            id_ = id_ or await _successor(store, document, new_id)
+            if document.dry_run:
+                return store.index, api.ForkWorkflowReply(id="")
+            await _complete(store, id_)
+        except Refusal as refusal:
+            if refusal.code == "dependency":
+                continue
+            if id_:  # the request has had an effect
+                refusal.detail += f"; the fork {id_} may be incomplete: repeat the request"
+            raise
+        return store.index, api.ForkWorkflowReply(id=id_)
+    code = "outcome_unknown" if id_ else "unavailable"
+    raise Refusal(code, f"the workflow has changed during each of {MAX_TRIES} tries")
+
+
+async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -> str:
+    """Return the id of the fork for a request. Insert it as ``id_``, unless an earlier request has."""
+    old = await store.find(request, permissions.CHANGE)
+    if function := request.workflow if old is None else work_queue_of(old.queue):
+        await store.require(permissions.INSERT, function)
+    if old is None:
+        raise _not_found(request)
+    is_by_key = bool(request.key and request.idempotency_key)
+    if successor_of(old) == id_ or (is_by_key and await _is_retry(store, function, id_)):
+        return id_
+    if successor_of(old):
+        return await _interrupted_fork(store, old, request.step)
+    if refusal := fork_refusal(old):
+        raise Refusal("invalid", refusal)
+    now_ms = (await store.ask("time", wire.TimeRequest())).now
+    step, journal = await store.interpret(
+        old.id, partial(fork_journal, old, request.step, id_, now_ms)
+    )
+    latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
+    for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
+        if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
+            raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
+    modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits, now_ms)
+    modification.dry_run = request.dry_run
+    await store.write(old, modification)
+    return id_
+
+
+async def _is_retry(store: Store, function: str, id_: str) -> bool:
+    """Return whether a request by key has made the fork ``id_``. The key then leads to that, or to a later use."""
+    earlier = await store.by_id(id_)
+    if earlier is None or work_queue_of(earlier.queue) != function:
+        return False
+    if earlier.created + WINDOW_MS < (await store.ask("time", wire.TimeRequest())).now:
+        detail = f"this idempotency key has expired, and belongs to the fork {id_}: use another"
+        raise Refusal("idempotency_key_reused", detail)
+    return True
+
+
+async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
+    """Return the id of a workflow's successor if its journal is incomplete. Otherwise, refuse a second fork."""
+    id_ = successor_of(old)
+    task = await store.by_id(id_)
+    if task is not None and (origin := fork_of(task)) is not None and origin.id == old.id:
+        if step in (0, origin.step):
+            return id_
+        complete = command_line("raftq fork", old.id)
+        detail = f"a fork at step {origin.step} has begun. To complete it: {complete}"
+        raise Refusal("invalid", detail, field="step")
+    again = command_line("raftq fork", id_)
+    raise Refusal("invalid", f"{old.id} was forked as {id_}. To try again, fork that: {again}")
+
+
+async def _complete(store: Store, id_: str) -> None:
+    """Copy the rest of a fork's journal and start the fork, unless it is complete."""
+    task = await store.by_id(id_)  # it may have ended and be deleted before a retry
+    if task is None or (origin := fork_of(task)) is None:
+        return
+    old = await store.by_id(origin.id)
+    if (
+        old is None
+        or work_queue_of(old.queue) != work_queue_of(task.queue)
+        or successor_of(old) != id_
+    ):
+        raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
+    _, journal = await store.interpret(
+        old.id, partial(fork_journal, old, origin.step, id_, task.created)
+    )
+    copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
+    for modification in fork_parts(task, journal, copied, store.client.limits):
+        await store.write(task, modification)
+
+
+# --- read and list --------------------------------------------------------------------------------
+
+
+async def read(
+    call: Call, client: ServiceApi, document: api.WorkflowsRequest, fmt: Format
+) -> tuple[int, api.WorkflowsReply]:
+    """Return one workflow with its timeline, or a page of a list."""
+    if document.id or document.key:
+        store = Store(call, client)
+        reply = await _one(store, document, fmt)
+        return store.index, reply
+    if document.workflow:
+        _check_function(document.workflow)
+    return await listing.page(client, document, fmt)
+
+
+async def _one(store: Store, request: api.WorkflowsRequest, fmt: Format) -> api.WorkflowsReply:
+    if request.state or request.group or request.key_prefix or request.signal or request.cursor:
+        raise Refusal("invalid", "id and key cannot be combined with a list's filters or cursor")
+    task = await store.find(request, permissions.READ)
+    if task is None:
+        return api.WorkflowsReply(workflows=[])
+    waits = await store.waits(task)
+    now_ms = (await store.ask("time", wire.TimeRequest())).now
+
+    def report_of(logs: Logs) -> api.WorkflowReport:
+        report = workflow_document(task, waits, now_ms)
+        add_timeline(report, logs, now_ms)
+        return for_format(report, fmt)
+
+    workflow = await store.interpret(task.id, report_of, len(task.value or b""))
+    await _add_open_children(store, workflow)
+    return api.WorkflowsReply(workflows=[workflow])
+
+
+async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None:
+    """Tell the children that run from those that wait in their queues, which the journal cannot."""
+    children = (it for it in workflow.steps if it.state == "open" and _CHILD_ID.fullmatch(it.child))
+    if by_id := {it.child: it for it in islice(children, _MAX_OPEN_CHILDREN)}:
+        request = wire.TasksRequest(id=list(by_id), limit=len(by_id), omit_values=True)
+        for child in (await store.ask("tasks", request)).tasks:
+            if child.parent == workflow.id:  # any client can write a journal
+                step = by_id[child.id]
+                step.child_state = child.state
+                step.began = (child.claimed_at or 0) if step.kind == "job" else 0

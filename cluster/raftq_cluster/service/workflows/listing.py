@@ -1,0 +1,130 @@
+"""List the workflows of one shard: those in the store, and those that only the job history still has.
+
+Both sources are sorted by a workflow's *position*, its ``created`` and ``id``, which never changes. A cursor is such a
+position, so it works on every node and shard. The store is read first: a workflow that leaves it meanwhile is in the
+history by then. The store also has the last word, because a workflow that has a record may have been requeued.
+"""
+
+from collections.abc import Sequence
+from sys import maxsize
+from typing import Final, TypeAlias
+
+from msgspec import UNSET, json
+
+from raftq.wire.formats import Format
+from raftq.wire.workflows import ANY_SIGNAL, WorkflowReport, WorkflowsReply, WorkflowsRequest
+from raftq_cluster.core import permissions, queries
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol.jobs import ENDED_STATES
+from raftq_cluster.service.protocol.long_replies import compute
+from raftq_cluster.service.protocol.responses import task_document
+from raftq_cluster.service.refusals import refusal_of
+from raftq_cluster.service.workflows.rules import (
+    archived_document,
+    for_format,
+    waits_of,
+    workflow_document,
+)
+
+Position: TypeAlias = tuple[int, str]
+
+_FIRST: Final[Position] = (maxsize, "")
+_END: Final[Position] = (0, "")
+
+
+def _position_of(workflow: WorkflowReport | TaskRow) -> Position:
+    return workflow.created, workflow.id
+
+
+def _parse(cursor: str) -> Position:
+    created, _, id_ = cursor.partition(":")
+    return int(created), id_
+
+
+def _reply(workflows: list[WorkflowReport], last: Position | None) -> WorkflowsReply:
+    return WorkflowsReply(workflows=workflows, next=f"{last[0]}:{last[1]}" if last else UNSET)
+
+
+def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> WorkflowsReply:
+    """Merge the pages of several sources. The result ends where the first of them stopped, because it may have more."""
+    last = max([_parse(page.next) for page in pages if page.next], default=None)
+    found = [it for page in pages for it in page.workflows if _position_of(it) >= (last or _END)]
+    found.sort(key=lambda it: (not it.archived, it.modified))  # of duplicates, the last one counts
+    unique = sorted({_position_of(it): it for it in found}.items(), reverse=True)
+    if len(unique) > request.limit:
+        last = unique[request.limit - 1][0]
+    reply = _reply([workflow for _, workflow in unique[: request.limit]], last)
+    reply.gaps = [gap for page in pages for gap in page.gaps]
+    return reply
+
+
+async def page(
+    client: ServiceApi, request: WorkflowsRequest, fmt: Format
+) -> tuple[int, WorkflowsReply]:
+    """Return the log index and a page of the list. Raises ``Refusal``: ``forbidden``, or what a read raises."""
+    function = request.workflow
+    if function and not await client.allows(permissions.READ, function):
+        raise refusal_of(forbidden(permissions.READ, function))
+    # The permission on a function includes its dead-letter and done queues.
+    node = client.with_permissions(permissions.READ, permissions.EVERYWHERE)
+    answer = await node.read(queries.WorkflowFunctions())
+    index, names = answer.index, [function]
+    if not function:
+        names = [name for name in answer.value if await client.allows(permissions.READ, name)]
+    before = _parse(request.cursor) if request.cursor else _FIRST
+    stored = await _stored(node, request, names, before, fmt)
+    if request.signal or request.state not in ("", *ENDED_STATES):
+        return index, stored
+    since = _parse(stored.next)[0] if stored.next else 0
+    history = (node if function else client).history()
+    records, last, gaps = await history.workflows(request, since, before)
+    if ids := tuple(record.id for record in records):
+        query = queries.Tasks("", "", ids, len(ids), omit_values=True)
+        in_store = set(map(_position_of, (await node.read(query, stale=True)).value))
+        records = [record for record in records if (record.created, record.id) not in in_store]
+    size_bytes = sum(len(it.value or b"") + len(it.result or b"") for it in records)
+    documents = (for_format(archived_document(it), fmt) for it in records)
+    archived = _reply(await compute(client, size_bytes, lambda: list(documents)), last)
+    archived.gaps = gaps
+    return index, merge(request, [stored, archived])
+
+
+async def _stored(
+    node: ServiceApi,
+    request: WorkflowsRequest,
+    functions: Sequence[str],
+    before: Position,
+    fmt: Format,
+) -> WorkflowsReply:
+    """Return a page of the workflows in the store."""
+    signal = request.signal
+    query = queries.Workflows(
+        tuple(functions),
+        before,
+        request.limit + 1,  # to know whether there are more
+        request.state,
+        request.group,
+        request.key_prefix,
+        b"" if not signal else b"{" if signal == ANY_SIGNAL else json.encode(signal),
+    )
+    rows: list[tuple[TaskRow, bytes]] = (await node.read(query, stale=True)).value
+    size_bytes = sum(len(row.value) + len(status) for row, status in rows)
+    is_cut = size_bytes >= query.max_bytes
+    last = (
+        _position_of(rows[: request.limit][-1][0]) if is_cut or len(rows) > request.limit else None
+    )
+    now_ms: int = (await node.read(queries.Time(), stale=True)).value
+
+    def document_of(row: tuple[TaskRow, bytes]) -> WorkflowReport:
+        task = task_document(row[0], "json", with_value=True, now_ms=now_ms)
+        return for_format(workflow_document(task, waits_of(row[1]), now_ms), fmt)
+
+    found = await compute(node, size_bytes, lambda: list(map(document_of, rows[: request.limit])))
+    return _reply([it for it in found if not signal or _awaits(it, signal)], last)
+
+
+def _awaits(workflow: WorkflowReport, signal: str) -> bool:
+    names = workflow.waits.signals if workflow.waits else []
+    return bool(names) if signal == ANY_SIGNAL else signal in names

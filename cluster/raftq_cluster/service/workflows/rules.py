@@ -1,0 +1,399 @@
+"""Convert between the stored form of workflows and the documents of their verbs. Pure.
+
+Tasks must have their values in JSON. Clients can store anything, so what cannot be decoded counts as missing.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
+
+from msgspec import UNSET, MsgspecError, Raw, Struct, field, json
+from msgspec.structs import replace
+
+from raftq.wire import documents as wire
+from raftq.wire.command_line import command_line
+from raftq.wire.durations import DAY_MS
+from raftq.wire.formats import Format, value_from_json
+from raftq.wire.history import Record
+from raftq.wire.journal import forks, signals
+from raftq.wire.journal.entries import (
+    FORK_OF,
+    SUCCESSOR,
+    Entry,
+    Waits,
+    decode_waits,
+    readable,
+    run_of,
+)
+from raftq.wire.task_logs import LogPage
+from raftq.wire.workflows import WorkflowReport
+from raftq_cluster.core.field_types import MAX_NUMBER
+from raftq_cluster.core.patterns import FINISHED_SUFFIX
+from raftq_cluster.core.tables.idempotency import WINDOW_MS
+from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol.jobs import ENDED_STATES, fields_of
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.workflows.status import ended_text, status_text
+
+_HEADER: Final = "#"
+# Of a workflow, a step, a signal and a status.
+_JSON_FIELDS: Final = ("arguments", "progress", "result", "types", "value")
+_FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
+_FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
+_FORKED_FIELDS: Final = ("zones", "jobs")  # of the header
+_decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
+
+T = TypeVar("T")
+
+
+def has_ended(task: wire.Task) -> bool:
+    """Return whether a workflow has finished or was cancelled. One that has failed can still be requeued."""
+    return task.queue.endswith(FINISHED_SUFFIX) or bool(task.cancelled)
+
+
+class _Header(Struct):
+    """The fields of a header that reads need. Skipping the others takes no memory."""
+
+    successor: Raw = Raw(b'""')
+    fork_of: Raw = Raw()
+    progress: Raw = Raw()
+    result: Raw = Raw()
+
+
+class _Value(Struct):
+    header: _Header = field(name=_HEADER, default_factory=_Header)
+
+
+def _decoded(text: bytes | Raw, type_: type[T]) -> T | None:
+    try:
+        return json.decode(text, type=type_)
+    except (MsgspecError, RecursionError):
+        return None
+
+
+def _known_header(task: wire.Task) -> _Header:
+    return (_decoded(task.value or b"", _Value) or _Value()).header
+
+
+def header_of(task: wire.Task) -> dict[str, Any]:
+    """Return the fields of the header in a task's value, undecoded."""
+    return fields_of(fields_of(task.value or b"").get(_HEADER, b""))
+
+
+def _arguments_in(value: bytes | Raw) -> Any:
+    """Return the arguments in a task's value as ``Raw``. One that cannot be decoded does not affect the others."""
+    fields = fields_of(value).items()
+    return Raw(json.encode({name: readable(it) for name, it in fields if name != _HEADER}))
+
+
+def _shown(value: bytes | Raw) -> Raw | None:
+    return None if bytes(value) in (b"", b"null") else readable(value)
+
+
+def waits_of(status: bytes) -> Waits | None:
+    """Decode the status of a workflow."""
+    try:
+        return decode_waits(status)
+    except (MsgspecError, UnicodeDecodeError):
+        return None
+
+
+class Logs(NamedTuple):
+    """The valid entries of a workflow's journal, and the first page of the inbox that follows them.
+
+    ``inbox`` is None if the journal has further entries, which cannot be read.
+    """
+
+    entries: Sequence[Entry]
+    inbox: LogPage | None
+
+
+class ForkOf(NamedTuple):
+    """The id of a fork's original, and the first step that runs again."""
+
+    id: str
+    step: int
+
+
+def fork_of(task: wire.Task) -> ForkOf | None:
+    """Return what a fork is made from, until its journal is complete."""
+    return _decoded(_known_header(task).fork_of, ForkOf)
+
+
+def successor_of(task: wire.Task) -> str:
+    """Return the id of a workflow's fork, or ""."""
+    return _decoded(_known_header(task).successor, str) or ""
+
+
+def fork_refusal(task: wire.Task) -> str:
+    """Return why a workflow without a successor cannot be forked at any step, or ""."""
+    if (incomplete := fork_of(task)) is not None:
+        complete = command_line("raftq fork", incomplete.id)
+        return f"{task.id} is an incomplete fork. To complete it: {complete}"
+    if task.parent:  # which waits for it, has used its result, or may have compensated for it
+        instead = command_line("raftq fork", task.parent)
+        return f"{task.id} is a child. Fork its workflow instead, once that has ended: {instead}"
+    if task.queue == work_queue_of(task.queue):
+        advice = "cancel it first"
+        if task.reason_code == "incompatible":  # a cancellation would wait for that code too
+            remove = command_line("raftq rm --force", task.id)
+            advice = f"roll back to compatible code, or abandon it without compensation: {remove}"
+        return f"the workflow {task.id} has not ended: {advice}"
+    if task.after_needs:  # the links are gone, so its fork would not wait for them
+        return f"{task.id} has ended before its dependencies succeeded: enqueue it again"
+    return ""
+
+
+def fork_step(old: wire.Task, entries: Sequence[Entry], step: int, now_ms: int) -> int:
+    """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
+    is_finished = has_ended(old) and not old.cancelled
+    if not requeue_refusal(old):
+        _refuse_to_bypass_requeue(old, entries, step)
+    if not (step or is_finished) and (default := forks.default_step(entries)):
+        _refuse_repetition(old, entries, default, now_ms)
+        return default
+    count = len(forks.rows_of(entries))
+    if not 0 < step <= max(1, count + (not is_finished)):
+        problem = f"there is no step {step}" if step else "name the first step to run again"
+        raise Refusal("invalid", f"{problem}: {old.id} has the steps 1 to {count}", field="step")
+    if found := forks.obstacle(entries, step):
+        detail = f"step {found.number} {found.reason}: fork at step {found.number} or earlier"
+        raise Refusal("invalid", detail, field="step")
+    return step
+
+
+def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[Entry], step: int) -> None:
+    requeue = command_line("raftq requeue", old.id)
+    if undone := forks.unfinished_undo(entries):  # nothing else would retry it
+        detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
+        raise Refusal("invalid", detail)
+    if not step and is_interrupted(entries):
+        detail = f"{old.id} was interrupted, and has not failed. Name a step, or fix the cause and run: {requeue}"
+        raise Refusal("invalid", detail, field="step")
+
+
+def _refuse_repetition(old: wire.Task, entries: Sequence[Entry], step: int, now_ms: int) -> None:
+    if number := forks.repeated_success(entries, step):
+        detail = f"a fork may repeat step {number} under a new idempotency key, and its work was not compensated."
+        if not (requeue_refusal(old) or would_time_out(entries, now_ms)):
+            detail += f" To retry only what has failed: {command_line('raftq requeue', old.id)}."
+        detail += f" To fork anyway: {forks.fork_command(old.id, step)}"
+        raise Refusal("invalid", detail)
+
+
+def would_time_out(entries: Sequence[Entry], now_ms: int) -> bool:
+    """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
+    is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
+    return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
+
+
+def is_interrupted(entries: Sequence[Entry]) -> bool:
+    """Return whether a dead letter has no default step, because it has not failed.
+
+    A fork would lose its unread results of children and cancellation. Broken code would compensate it.
+    """
+    return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
+
+
+def fork_journal(
+    old: wire.Task, step: int, id_: str, now_ms: int, logs: Logs
+) -> tuple[int, list[bytes]]:
+    """Return the :func:`fork_step` and the encoded journal of the fork ``id_``. Raises ``invalid``."""
+    if logs.inbox is None:  # its end may have compensations
+        raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
+    step = fork_step(old, logs.entries, step, now_ms)
+    mail = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
+    time = logs.entries[-1].time if logs.entries else old.created
+    entries = [*logs.entries, *[Entry(time, [signal]) for signal in mail]]
+    # The seed comes from the fork's only original, because its own id can recur.
+    seed = run_of(old.id, old.created, 0) + "f"
+    return step, list(map(json.encode, forks.forked_journal(entries, old.id, step, seed, id_)))
+
+
+def succession(
+    old: wire.Task,
+    origin: ForkOf,
+    id_: str,
+    journal: Sequence[bytes],
+    limits: Limits,
+    now_ms: int,
+) -> wire.ModifyRequest:
+    """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` with its key.
+
+    It requires the version of ``old``, so of all forks and requeues of that version only one happens. If it cannot take
+    the whole ``journal``, the fork is incomplete: see :func:`fork_parts`.
+    """
+    header, function = header_of(old), work_queue_of(old.queue)
+    retire = wire.Change(
+        id=old.id,
+        version=old.version,
+        queue=function + FINISHED_SUFFIX,
+        value=_with_header(old, header | {SUCCESSOR: id_}),
+        force=True,
+    )
+    appends = _appends(id_, journal, 0, limits)
+    is_complete = len(appends) == len(journal)
+    is_kept = old.queue.endswith(FINISHED_SUFFIX)
+    expires_ms = old.at if is_kept else now_ms + (old.keep_ms or DAY_MS)
+    # Whatever ``keep`` says, a retry of the request needs the original, and an incomplete fork its journal.
+    retire.at = max(expires_ms, now_ms + (WINDOW_MS if is_complete else DAY_MS))
+    if not has_ended(old):
+        retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
+    kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
+    insert = wire.Insert(
+        queue=function,
+        id=id_,
+        value=_with_header(old, kept if is_complete else kept | {FORK_OF: origin}),
+        kind="workflow",
+        delay_ms=0 if is_complete else _FORK_MS,
+        keep_ms=old.keep_ms,
+        key=old.key or "",
+        if_key_exists="fail",
+        group=old.group or "",
+        priority=old.priority,
+    )
+    return wire.ModifyRequest(changes=[retire], inserts=[insert], appends=appends)
+
+
+def _forked_as(id_: str) -> str:
+    return f"it was forked as {id_}"
+
+
+def fork_parts(
+    task: wire.Task, journal: Sequence[bytes], copied: int, limits: Limits
+) -> Iterator[wire.ModifyRequest]:
+    """Yield the modifications that append the entries from ``copied`` on to an incomplete fork, and then start it."""
+    change = wire.Change(
+        id=task.id,
+        version=task.version,
+        queue=work_queue_of(task.queue),
+        value=task.value,  # without it, this would be a requeue, which is refused
+        attempt=0,
+        err="",
+        force=True,
+    )
+    if task.claims:  # a worker has refused it, and only a task without claims takes these appends
+        yield wire.ModifyRequest(changes=[replace(change, delay_ms=_FORK_MS, reset_claims=True)])
+        change.version += 1
+    while appends := _appends(task.id, journal, copied, limits):
+        yield wire.ModifyRequest(appends=appends)
+        copied += len(appends)
+    header = {name: it for name, it in header_of(task).items() if name != FORK_OF}
+    yield wire.ModifyRequest(
+        changes=[replace(change, delay_ms=0, value=_with_header(task, header))]
+    )
+
+
+def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> list[wire.Append]:
+    """Return appends for as many entries from ``start`` on as fit beside the other two parts of a fork; at least one."""
+    appends, size_bytes = list[wire.Append](), 0
+    for value in journal[start : start + max(1, limits.max_operations - 2)]:
+        size_bytes += len(value)
+        if appends and size_bytes > min(_FORK_BYTES, limits.max_body_bytes):
+            break
+        appends.append(
+            wire.Append(id=id_, claims=0, position=start + len(appends), value=Raw(value))
+        )
+    return appends
+
+
+def _with_header(task: wire.Task, header: dict[str, Any]) -> Raw:
+    """Return a task's value with another header. The arguments stay undecoded, so numbers keep their precision."""
+    try:
+        arguments = _decode_raw_object(task.value or b"")
+    except MsgspecError:
+        raise Refusal("invalid", f"the value of {task.id} is not an object") from None
+    return Raw(json.encode({**arguments, _HEADER: header}))
+
+
+def requeue_refusal(task: wire.Task) -> str:
+    """Return why a workflow that has ended or failed cannot be requeued, and what to run instead; or ""."""
+    if successor := successor_of(task):
+        return forks.fork_advice(task.id, _forked_as(successor), successor)
+    if not has_ended(task):
+        origin = fork_of(task)
+        why = "no step would run again" if origin is None else "its journal is incomplete"
+        needs_fork = task.reason_code == "needs_fork"
+        return forks.fork_advice(task.id, why, origin.id if origin else "") if needs_fork else ""
+    if task.parent:
+        return forks.fork_advice(task.id, "it is a child that has ended", task.parent)
+    if task.after_needs:
+        return fork_refusal(task)
+    if not task.cancelled:
+        return forks.fork_advice(task.id, "it has finished") + " --step NUMBER"
+    return forks.fork_advice(task.id, "it was cancelled")
+
+
+def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> WorkflowReport:
+    """Return the document of a workflow, without its timeline."""
+    header, state = _known_header(task), task.state
+    assert state is not UNSET  # the task was read
+    # Only a worker that runs steps has reported since its claim.
+    is_outdated = state == "running" and not (waits and waits.steps)
+    return WorkflowReport(
+        id=task.id,
+        workflow=work_queue_of(task.queue),
+        key=task.key or "",
+        group=task.group or "",
+        ended=task.modified if state in ENDED_STATES else 0,
+        state=state,
+        created=task.created,
+        modified=task.modified,
+        arguments=_arguments_in(task.value or b""),
+        status=status_text(task, waits, now_ms),
+        progress=_shown(header.progress),
+        parent=task.parent or "",
+        result=_shown(header.result) if state == "finished" else None,
+        error=(task.err if state == "failed" else "") or task.cancelled or task.err,
+        successor=successor_of(task),
+        requeue_refusal=requeue_refusal(task),
+        waits=waits if task.claims and not is_outdated else None,
+    )
+
+
+def archived_document(record: Record) -> WorkflowReport:
+    """Return the document of a workflow that only the job history has. The record must have its values in JSON."""
+
+    def whole(name: str) -> bytes:
+        return b"" if name in record.truncated else getattr(record, name) or b""
+
+    error = record.error or record.reason
+    return WorkflowReport(
+        id=record.id,
+        workflow=record.queue,
+        key=record.key,
+        group=record.group,
+        state=record.state,
+        created=record.created,
+        modified=record.ended,
+        ended=record.ended,
+        archived=True,
+        status=ended_text(record.state, error),
+        arguments=_arguments_in(whole("value")),
+        result=_shown(whole("result")),
+        error=error,
+    )
+
+
+def for_format(workflow: WorkflowReport, fmt: Format) -> WorkflowReport:
+    """Return a document whose values are JSON for a response in the format ``fmt``."""
+    return _for_msgpack(workflow) if fmt == "msgpack" else workflow
+
+
+def _for_msgpack(item: Any) -> Any:
+    """Return a copy of a document that MessagePack can encode, although clients have stored integers of any size.
+
+    In arguments and results they become floats, as in a task's value. A time or a count becomes the nearest that fits.
+    """
+    if isinstance(item, Struct):
+        fields = {name: getattr(item, name) for name in item.__struct_fields__}
+        converted = {
+            name: value_from_json(json.encode(value), "msgpack")
+            if name in _JSON_FIELDS and value
+            else _for_msgpack(value)
+            for name, value in fields.items()
+        }
+        return replace(item, **converted)
+    if isinstance(item, list):
+        return list(map(_for_msgpack, item))
+    return max(-MAX_NUMBER, min(item, MAX_NUMBER)) if type(item) is int else item

@@ -1,0 +1,90 @@
+"""Say in one line what a workflow is doing. Every client and the dashboard show this text unchanged. Pure.
+
+Any client can store a status, so its texts are shortened, and its numbers are only printed.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from raftq.wire import documents as wire
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+from raftq.wire.durations import format_duration
+from raftq.wire.jobs import ON_REQUEST
+from raftq.wire.journal.entries import Waits, short_name
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import MAX_NUMBER
+
+MAX_NAMED: Final = 3  # signals or steps in one text
+
+
+def status_text(task: wire.Task, waits: Waits | None, now_ms: int) -> str:
+    """Return what a workflow is doing, such as "waiting for signal approval" or "40 of 150 children done".
+
+    Args:
+        task: the workflow's task, from a read. Its value is not needed.
+        waits: its status, if it has one.
+        now_ms: the log time.
+    """
+    state = task.state
+    if state in ("finished", "failed", "cancelled"):
+        return ended_text(state, (task.err if state == "failed" else "") or task.cancelled or "")
+    if state == "blocked":
+        return "waiting for other jobs"
+    if state == "scheduled":
+        verb = "continues" if task.claims else "starts"
+        return f"{verb} in {format_duration(max(0, task.at - now_ms))}"
+    waits = waits or Waits()
+    if state == "retrying" and not _is_failing(task, waits):
+        is_incompatible = task.reason_code == "incompatible"
+        return OTHER_CODE_SUFFIX.removeprefix("is ") if is_incompatible else first_line(task.err)
+    text = "; ".join(_activities(task, waits)) or _idle_text(task, waits, now_ms)
+    return f"{waits.phase}: {text}" if waits.phase else text
+
+
+def ended_text(state: str, why: str) -> str:
+    """Return the status of a workflow that has finished, failed or was cancelled. ``why`` is its error or reason."""
+    return (
+        state if state == "finished" or why in ("", ON_REQUEST) else f"{state}: {first_line(why)}"
+    )
+
+
+def _activities(task: wire.Task, waits: Waits) -> Iterator[str]:
+    if (failing := waits.failing) and _is_failing(task, waits):
+        times = "once" if failing.failures == 1 else f"{failing.failures} times"
+        yield f"step {first_line(short_name(failing.name))} has failed {times}: {first_line(failing.error)}"
+    if waits.steps and task.state != "waiting":
+        verb = "running" if task.state == "running" else "waiting to repeat"
+        names = list(dict.fromkeys(map(short_name, waits.steps)))
+        yield f"{verb} step {_listed(names, 'and')}"
+    if waits.children_total > 1:
+        failed = f", {waits.children_failed} failed" if waits.children_failed else ""
+        yield f"{waits.children_done} of {waits.children_total} children done{failed}"
+    elif waits.children and _is_current(task, waits):
+        yield f"waiting for child {first_line(waits.children[0])}"
+    if waits.signals and _is_current(task, waits):
+        yield f"waiting for signal {_listed(waits.signals, 'or')}"
+
+
+def _is_failing(task: wire.Task, waits: Waits) -> bool:
+    """A requeue clears the task's error, but leaves its status."""
+    return task.reason_code == "step_failed" and waits.failing is not None
+
+
+def _is_current(task: wire.Task, waits: Waits) -> bool:
+    """Return False if mail may have ended the wait. Only a worker that runs steps has reported since its claim."""
+    return bool(task.suspended) or (task.state == "running" and bool(waits.steps))
+
+
+def _idle_text(task: wire.Task, waits: Waits, now_ms: int) -> str:
+    if task.state == "suspended":
+        left = format_duration(max(0, min(waits.until, MAX_NUMBER) - now_ms))
+        return f"sleeping for another {left}" if waits.until else "waiting"
+    if task.state == "running":
+        return "running"
+    return "ready to continue" if task.claims else "ready to start"
+
+
+def _listed(names: Sequence[str], conjunction: str) -> str:
+    shown = [first_line(name) for name in names[:MAX_NAMED]]
+    more = [f"{len(names) - MAX_NAMED} more"] if len(names) > MAX_NAMED else []
+    return f" {conjunction} ".join(shown + more)

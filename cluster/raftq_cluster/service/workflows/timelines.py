@@ -1,0 +1,90 @@
+"""Add what a workflow's journal and inbox say to its document, within a budget of rows and bytes. Pure."""
+
+from collections.abc import Sequence
+from typing import Any, Final, TypeVar
+
+from msgspec import Raw, json
+
+from raftq.wire.journal import forks, signals
+from raftq.wire.journal.entries import Entry, Redo, TimelineStep, readable, timeline_of
+from raftq.wire.workflows import WorkflowReport
+from raftq_cluster.service.workflows.rules import Logs, is_interrupted, would_time_out
+
+MAX_ROWS: Final = 20_000  # of each kind: steps, retries, signals, maps and waits
+MAX_VALUE_BYTES: Final = 4 * 2**20  # of all arguments, results and signals, as JSON
+_SMALL_VALUE_BYTES: Final = 16  # no larger than what would replace it
+_OMITTED: Final = "<omitted>"
+
+T = TypeVar("T")
+
+
+def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int) -> None:
+    """Add the steps and signals, and what a requeue or a fork would do."""
+    timeline = timeline_of(logs.entries)
+    log, inbox = signals.SignalLog(logs.entries), logs.inbox
+    workflow.truncated = inbox is None or not timeline.has_all_waits
+    if inbox is not None:
+        if not workflow.parent:
+            _add_repairs(workflow, logs.entries, timeline.steps, now_ms)
+        for record in inbox.records:
+            if record.type == "signal":
+                log.add_signal(signals.event_of(record), record.at)
+        signals.settle(log.signals, workflow.state, can_requeue=not workflow.requeue_refusal)
+        workflow.truncated |= len(inbox.records) < inbox.end - inbox.start
+
+    budget, retries_left = _Budget(workflow), MAX_ROWS
+    workflow.steps, workflow.signals = budget.rows(timeline.steps), budget.rows(log.signals)
+    workflow.maps, workflow.repeats = budget.rows(timeline.maps), budget.rows(workflow.repeats)
+    workflow.signal_waits = budget.rows(timeline.signal_waits)
+    for step in workflow.steps:
+        step.arguments, step.result = budget.value(step.arguments), budget.value(step.result)
+        step.retries = budget.rows(step.retries, retries_left)
+        retries_left -= len(step.retries)
+    for map_ in workflow.maps:  # no row refers to a step that was left out
+        map_.slowest = map_.slowest if map_.slowest <= MAX_ROWS else 0
+    for wait in workflow.signal_waits:
+        wait.timer = wait.timer if wait.timer <= MAX_ROWS else 0
+    for signal in workflow.signals:
+        signal.value = budget.value(signal.value)
+
+
+class _Budget:
+    """Limits the output for one workflow, and marks it as truncated if anything is left out."""
+
+    def __init__(self, workflow: WorkflowReport) -> None:
+        self._workflow, self._left_bytes = workflow, MAX_VALUE_BYTES
+
+    def rows(self, rows: list[T], limit: int | None = None) -> list[T]:
+        kept = rows[: MAX_ROWS if limit is None else limit]
+        self._workflow.truncated |= len(kept) < len(rows)
+        return kept
+
+    def value(self, value: Any) -> Any:
+        size_bytes = len(json.encode(value))
+        if size_bytes > max(self._left_bytes, _SMALL_VALUE_BYTES):
+            self._workflow.truncated = True
+            return _OMITTED
+        self._left_bytes -= size_bytes
+        return readable(value) if isinstance(value, Raw) else value
+
+
+def _add_repairs(
+    workflow: WorkflowReport,
+    entries: Sequence[Entry],
+    steps: Sequence[TimelineStep],
+    now_ms: int,
+) -> None:
+    if workflow.state in ("failed", "cancelled") and not workflow.successor:
+        if not workflow.requeue_refusal and would_time_out(entries, now_ms):
+            workflow.requeue_refusal = forks.fork_advice(workflow.id, "its timeout has passed")
+        if workflow.requeue_refusal or not is_interrupted(entries):
+            workflow.fork_step = forks.default_step(entries)
+        if workflow.fork_step and forks.repeated_success(entries, workflow.fork_step):
+            workflow.fork_needs_step = True
+            workflow.requeue_refusal = workflow.requeue_refusal.replace(
+                forks.fork_command(workflow.id), forks.fork_command(workflow.id, workflow.fork_step)
+            )
+    if workflow.state == "failed" and entries:
+        redone = [it for it in entries[-1].events if isinstance(it, Redo)]
+        unfinished = [it.number for it in steps if it.state == "open" and it.kind == "step"]
+        workflow.repeats = sorted({*unfinished, *(n for it in redone for n in it.numbers)})

@@ -1,0 +1,1 @@
+"""The suites of ``scripts/e2e`` that have programs of their own."""

@@ -1,0 +1,67 @@
+"""All clients of a round: every kind, in every dialect that can say what it does."""
+
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any, Final
+
+from tests.workloads.client import Client, Surroundings
+from tests.workloads.features import FeatureClient, IntegerIdClient
+from tests.workloads.generator import RequestGenerator
+from tests.workloads.http import EntroQ, V1Http
+from tests.workloads.kinds import (
+    Poller,
+    Producer,
+    Reader,
+    TaskQProducer,
+    TaskQWorker,
+    Worker,
+)
+from tests.workloads.small import RegisterClient, Shared, SmallQueueClient
+from tests.workloads.speaking import Address
+from tests.workloads.sqs import Sqs, SqsClient
+from tests.workloads.text import TaskQ, V1Text
+
+_DOCUMENTS: Final[tuple[tuple[type[Any], tuple[type[Any], ...]], ...]] = (
+    (Producer, (V1Http, V1Text, EntroQ)),
+    (Worker, (V1Http, V1Http, V1Text, V1Text, EntroQ, EntroQ)),
+    (Poller, (V1Http, V1Text, V1Text, EntroQ)),
+    (Reader, (V1Http, V1Text)),
+    (TaskQProducer, (TaskQ,)),
+    (TaskQWorker, (TaskQ, TaskQ)),
+)
+_SMALL: Final[tuple[tuple[type[Any], str], ...]] = ((RegisterClient, "r"), (SmallQueueClient, "q"))
+_GENERATED: Final[tuple[tuple[type[Any], type[Any]], ...]] = (
+    (FeatureClient, V1Http), (FeatureClient, V1Text), (FeatureClient, V1Text), (IntegerIdClient, TaskQ),
+)  # fmt: skip
+
+
+DIALECTS: Final = frozenset(dialect.dialect for _, dialects in _DOCUMENTS for dialect in dialects)
+
+
+def client_pool(
+    run: Surroundings, address: Address, chance_of: Callable[[str], Random]
+) -> list[Client]:
+    """Make them. ``chance_of`` gives the stream of a client by its name."""
+    generator = RequestGenerator(run.prefix, chance_of("generator"))
+    return [
+        make(run, f"c{number}", chance_of(f"c{number}"))
+        for number, make in enumerate(_makers(address, generator))
+    ]
+
+
+def _makers(address: Address, generator: RequestGenerator) -> Iterator[Callable[..., Client]]:
+    for kind, dialects in _DOCUMENTS:
+        for dialect in dialects:
+            yield lambda *known, kind=kind, dialect=dialect: kind(*known, dialect(address))
+    for kind, prefix in _SMALL:
+        shared = Shared(prefix)
+        for dialect in (V1Http, V1Text, V1Text):
+            yield lambda *known, kind=kind, dialect=dialect, shared=shared: kind(
+                *known, dialect(address), shared
+            )
+    for kind, dialect in _GENERATED:
+        yield lambda *known, kind=kind, dialect=dialect: kind(*known, dialect(address), generator)
+    for is_fifo in (False, True):
+        yield lambda run, name, chance, is_fifo=is_fifo: SqsClient(
+            run, name, chance, Sqs(address), is_fifo=is_fifo
+        )

@@ -1,0 +1,76 @@
+"""An application that inserts tasks by SQL, in transactions that it commits, rolls back, or keeps open for a while."""
+
+import asyncio
+from collections.abc import Sequence
+from random import Random
+from typing import Final
+
+import asyncpg
+
+from raftq.postgres import insert
+from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN
+from tests.workloads.client import Client, Surroundings
+from tests.workloads.kinds import OTHER, SHARED
+from tests.workloads.speaking import Told
+from tests.workloads.values import value_of
+
+_TIMEOUT_S: Final = 6.0
+_ROLLBACK_SHARE: Final = 0.15
+# asyncpg raises InternalClientError for a connection that was closed while idle.
+_FAILURES: Final = (
+    OSError,
+    asyncpg.PostgresError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,
+)
+
+
+class SqlProducer(Client):
+    """The outcome of a committed call is the ids of its tasks."""
+
+    think_s = 0.3
+
+    def __init__(self, run: Surroundings, name: str, chance: Random, dsn: str) -> None:
+        super().__init__(run, name, chance)
+        self._dsn = dsn
+        self._connection: asyncpg.Connection | None = None
+        self._tags = 0
+
+    async def step(self) -> None:
+        first, self._tags = self._tags, self._tags + self.chance.choice((1, 1, 2, 5))
+        call = self.begin(SQL_INSERT, tuple(f"{self.name}.{n}" for n in range(first, self._tags)))
+        told = Told(REFUSED, code="no connection")
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                connection = self._connection or await asyncpg.connect(
+                    self._dsn, statement_cache_size=0
+                )
+                self._connection = connection
+                ids = await self._insert(connection, call.tags)
+                if self.chance.random() < _ROLLBACK_SHARE:
+                    told = Told(REFUSED, code="rolled back")
+                    await connection.execute("ROLLBACK")
+                else:
+                    told = Told(UNKNOWN, code="unknown")
+                    await connection.execute("COMMIT")
+                    told = Told(DONE, outcome=ids)
+        except _FAILURES:
+            await self.close()
+        self.end(call, told, "sql")
+
+    async def _insert(self, connection: asyncpg.Connection, tags: Sequence[str]) -> tuple[str, ...]:
+        await connection.execute("BEGIN")
+        ids = []
+        for tag in tags:
+            queue = self.run_of.prefix + self.chance.choice((SHARED, OTHER))
+            ids.append(
+                await insert(connection, queue, value_of(tag), wake=self.chance.random() < 0.2)
+            )
+        # Meanwhile later transactions commit, and nodes read the inbox.
+        await asyncio.sleep(self.chance.choice((0, 0, 0, 1.5)) * self.chance.random())
+        return tuple(ids)
+
+    async def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.terminate()
