@@ -34,7 +34,7 @@ from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
-from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State, queues_of
+from raftq.jobs.job_state import State
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
@@ -42,11 +42,11 @@ from raftq.jobs.migration_hints import (
     check_options,
 )
 from raftq.jobs.resources import AsyncResource, Resource
-from raftq.jobs.scheduling.scheduler import SCHEDULES
 from raftq.jobs.serialization.arguments import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
-from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Insert
+from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
+from raftq.wire.names import MAX_JOB_QUEUE_BYTES, SCHEDULES_SUFFIX, queues_of, role_of
 from raftq.worker.handlers import is_async_function
 from raftq.worker.log_records import add_job_to_log_records
 from raftq.worker.worker import Worker
@@ -429,9 +429,9 @@ adopt_client: Final = App._adopt_client  # noqa: SLF001 - for the command line; 
 
 def _reserved_role(queue: str) -> str:
     """Return what the cluster takes a queue for because of its name, or "" if it is an ordinary queue."""
-    if queue.endswith(SCHEDULES):
+    if queue.endswith(SCHEDULES_SUFFIX):
         return "the app's schedules"
-    if queue.endswith(DEAD_LETTER_QUEUE_SUFFIX):
+    if role_of(queue) == "dead_letter":
         return "dead-lettered jobs"
     return "tasks that the cluster deletes (gc=)" if re.search("[/;]gc=", queue) else ""
 

@@ -100,7 +100,6 @@ _NOT_SHARED: Final = """
     core.handlers.streams MAX_STREAM_BYTES
     core.tables.docs MAX_DELETED_SETS MAX_STALE_DELETIONS
     core.tables.functions MAX_BYTES MAX_CONTAINERS
-    core.tables.gc_names MAX_SECONDS
     core.tables.history MAX_JOURNAL_BYTES
     core.tables.idempotency MAX_EXPIRED
     core.tables.list_view MAX_COPIED

@@ -5,6 +5,7 @@ from itertools import starmap
 from random import Random
 from typing import Any, Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import key_of, optional_bytes
 from raftq_cluster.core.handlers import live_workflows, task_keys
@@ -12,7 +13,6 @@ from raftq_cluster.core.handlers.growth import TASK_BYTES, growth_of
 from raftq_cluster.core.log_records import INBOX, SIGNAL, encode
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import STORE_FULL, Modified, Outcome, Refused
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.request_header import Ceilings, PrefixCap, StoreLimit
 from raftq_cluster.core.tables.job_links import LINK_BYTES
 from tests.swarm.steps import require

@@ -10,6 +10,7 @@ from functools import cache
 from random import Random
 from typing import Any, Final, get_args, get_type_hints
 
+from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
@@ -23,7 +24,6 @@ from raftq_cluster.core.field_types import (
 )
 from raftq_cluster.core.log_records import INBOX, JOURNAL
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.request_header import HeaderTuple
 from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.settings import SettingsRow

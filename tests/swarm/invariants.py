@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Iterable
 from sys import maxsize
 
+from raftq.wire.names import prefix_of, work_queue_of
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import NEED_BYTES, WORKFLOW, OptionalFields, is_suspended
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import DeadChildren, Failures
 from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables import overhead
@@ -20,7 +20,6 @@ from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
 from raftq_cluster.core.tables.task_fields import NO_WORK
 from raftq_cluster.core.tables.task_lists import WAITING
 from raftq_cluster.core.tables.task_logs import names_bytes
-from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL
 from tests.swarm.guarantees import SQS_QUEUE, deadline_ms, retention_end_ms
 from tests.swarm.live_limits import goes_on, is_started

@@ -7,11 +7,11 @@ from itertools import starmap
 from random import Random
 from typing import Any, Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, reason_code_of
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Collected, Modified, Outcome, TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import READ, allows
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, key_of, owes_outcome
 from raftq_cluster.core.log_records import CANCEL, INBOX, JOURNAL, OUTCOME, SIGNAL
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused, TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
 from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller

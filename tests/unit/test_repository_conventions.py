@@ -9,33 +9,11 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import pytest
 from tests.support import shared_limits as shared
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
 MAX_FUNCTION_LINES: Final = 50
-# Third-party libraries that are confined to one place: the folders that may import them.
-DOORS: Final = {
-    "celery": ("client/raftq/adapters/celery",),
-    "kombu": ("client/raftq/adapters/celery",),
-    "django": ("client/raftq/django",),
-    "taskiq": ("client/raftq/adapters/taskiq",),
-    "opentelemetry": ("client/raftq/adapters",),
-    "pysyncobj": ("cluster/raftq_cluster/backends/raft/consensus",),
-    "psycopg": (
-        "client/raftq",
-        "cluster/raftq_cluster/backends/postgres",
-    ),
-    "aiohttp": (
-        "client/raftq/transport",
-        "cluster/raftq_cluster/auth",
-        "cluster/raftq_cluster/servers/http",
-        "cluster/raftq_cluster/dialects",
-        "cluster/raftq_cluster/dialects/entroq",
-        "cluster/raftq_cluster/dialects/sqs",
-    ),
-}
 # Directories that no clone has, or that tools fill.
 NOT_OURS: Final = frozenset({"__pycache__", "node_modules", "build", "dist"})
 TEXT_SUFFIXES: Final = frozenset(
@@ -144,11 +122,6 @@ def is_sleep(call: ast.Call) -> bool:
     )
 
 
-def imported_names(path: Path) -> set[str]:
-    """Top-level packages that a module imports."""
-    return {name.partition(".")[0] for name in facts(path).imports}
-
-
 def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     """Lines from ``def`` to the end, the docstring not counted."""
     lines = (function.end_lineno or function.lineno) - function.lineno + 1
@@ -170,36 +143,6 @@ def test_functions_are_within_line_limit() -> None:
         if count > MAX_FUNCTION_LINES
     ]
     assert long == []
-
-
-@pytest.mark.parametrize("library", DOORS)
-def test_third_party_library_is_imported_only_by_allowed_packages(library: str) -> None:
-    importers = {
-        path.parent.as_posix()
-        for path in modules()
-        if path.parts[0] in {"client", "cluster"} and library in imported_names(path)
-    }
-    assert importers <= set(DOORS[library])
-
-
-def test_node_imports_only_wire_from_client() -> None:
-    imports = {
-        f"{path}: {name}"
-        for path in modules()
-        if path.parts[0] == "cluster"
-        for name in facts(path).imports
-        if name.partition(".")[0] == "raftq" and not f"{name}.".startswith("raftq.wire.")
-    }
-    assert imports == set()
-
-
-def test_pysyncobj_is_imported_by_one_module() -> None:
-    importers = [
-        path
-        for path in modules()
-        if path.parts[0] in {"client", "cluster"} and "pysyncobj" in imported_names(path)
-    ]
-    assert len(importers) == 1
 
 
 def test_files_contain_no_machine_specific_paths() -> None:

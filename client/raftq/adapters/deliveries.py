@@ -12,9 +12,10 @@ from typing import Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
-from raftq.model.tasks import Change, Task, dead_letter_queue, next_attempt
+from raftq.model.tasks import Change, Task, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
+from raftq.wire.names import dead_letter_queue
 from raftq.worker.leases import Lease, LeaseRenewer
 from raftq.worker.outages import retry_until_resolved
 from raftq.worker.stats import WorkerStats

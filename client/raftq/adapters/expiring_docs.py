@@ -13,8 +13,6 @@ from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Insert, Modified
 
 CLAIMANT: Final = "expiring-docs"
-# The longest lease, and so the longest lifetime of a doc that expires.
-MAX_LEASE_MS: Final = 7 * 86_400_000
 MAX_IDS: Final = 500  # doc ids to read in one request
 
 

@@ -24,8 +24,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from raftq.app import App
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.handles import Job
-from raftq.jobs.serialization.header import HEADER
 from raftq.model.tasks import Insert
+from raftq.wire.job_header import HEADER
 from raftq.worker.exceptions import Snooze
 from raftq.workflows.attempts import running_step
 

@@ -86,13 +86,13 @@ def _base64(value: bytes) -> str:
 
 def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress."""
-    from raftq.jobs.job_state import queue_of_function
-    from raftq.jobs.serialization.header import read_header
+    from raftq.wire.job_header import read_header
     from raftq.wire.jobs import FUNCTION_HEADER
+    from raftq.wire.names import work_queue_of
 
     return {
         "id": task.id,
-        "function": task.headers.get(FUNCTION_HEADER) or queue_of_function(task.queue),
+        "function": task.headers.get(FUNCTION_HEADER) or work_queue_of(task.queue),
         "arguments": _arguments_of(task),
         "attempt": task.attempt,
         "progress": read_header(task.value).progress,
@@ -103,7 +103,7 @@ def job_document(task: "Task") -> Document:
 
 def _arguments_of(task: "Task") -> Any:
     """Return a job's value without the header that raftq adds. Bytes are returned as base64."""
-    from raftq.jobs.serialization.header import HEADER
+    from raftq.wire.job_header import HEADER
 
     value = task.value
     if isinstance(value, dict):

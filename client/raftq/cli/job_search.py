@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from raftq.wire.names import SCHEDULES_SUFFIX
+
 if TYPE_CHECKING:
     from raftq import Client, Task
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-# Suffix of the queue that holds an app's schedules, which are not jobs.
-SCHEDULES: Final = "/schedules"
 MAX_QUEUES: Final = 100_000  # the most that a node lists
 ACTIVE_STATES: Final = ("blocked", "scheduled", "retrying", "waiting", "running", "suspended")
 FINAL_STATES: Final = ("failed", "finished", "cancelled")
@@ -45,7 +45,7 @@ def is_function(queue: str) -> bool:
     """Return whether a function can have this queue."""
     from raftq.wire.jobs import may_be_function
 
-    return may_be_function(queue) and not queue.endswith(SCHEDULES)
+    return may_be_function(queue) and not queue.endswith(SCHEDULES_SUFFIX)
 
 
 def refuse_workflows(client: "Client", queue: str, reason: str) -> None:
@@ -73,7 +73,7 @@ def functions_under(client: "Client", path: str) -> list[str]:
     names = [it.name for it in client.job_counts(prefix=path.rstrip("/") or (), limit=MAX_QUEUES)]
     if not path:
         return list(filter(is_function, names))
-    return [name for name in names if is_under(name, path) and not name.endswith(SCHEDULES)]
+    return [name for name in names if is_under(name, path) and not name.endswith(SCHEDULES_SUFFIX)]
 
 
 def find_jobs(client: "Client", **selection: Any) -> Iterator["Task"]:

@@ -21,10 +21,9 @@ from raftq.client.sync_client import run_on
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
-from raftq.jobs.job_state import DONE_SUFFIX
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX
 from raftq.wire.journal.entries import Entry
+from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq.workflows import CodeChanged, Workflow
 from raftq.workflows.journal import read_journal
 
@@ -94,7 +93,7 @@ def _replay_queue(
 
 def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:
     """Yield the tasks of a queue, and its workflows that can be requeued, in batches of up to ``READS_IN_FLIGHT``."""
-    for name in (queue, queue + DEAD_LETTER_QUEUE_SUFFIX):
+    for name in (queue, dead_letter_queue(queue)):
         cursor = FIRST
         while cursor:
             page = client.page(name, cursor)
@@ -114,9 +113,7 @@ async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[En
 
 def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Entry]) -> str:
     """Return why the code could not continue a job or workflow, or the failed children that it resumes; or ""."""
-    function = functions.get(task.queue) or functions.get(
-        task.queue.removesuffix(DEAD_LETTER_QUEUE_SUFFIX).removesuffix(DONE_SUFFIX)
-    )
+    function = functions.get(task.queue) or functions.get(work_queue_of(task.queue))
     if function is None:
         return "the code has no such function"
     resumed: Sequence[str] = ()

@@ -72,7 +72,7 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
 
     ``wanted`` is the name or prefix that the user typed, perhaps without the leading slash of an app.
     """
-    from raftq.jobs.job_state import queue_of_function
+    from raftq.wire.names import work_queue_of
 
     queues = client.queues(limit=_MAX_QUEUES)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
@@ -80,4 +80,4 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
     # (``service/access/opa.py``). So no other request may come between this one and served_queues.
     named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=[wanted])
     names = {queue.name for queue in (*queues, *named)} | served_queues(client)
-    return names | {queue_of_function(name) for name in names}
+    return names | {work_queue_of(name) for name in names}

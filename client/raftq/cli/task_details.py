@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any, Final
 from raftq.cli.columns import task_state
 from raftq.cli.times import local_clock
 from raftq.jobs.job_state import (
-    DONE_SUFFIX,
     PROGRESS,
     RESULT,
     header_of,
 )
 from raftq.wire.durations import format_duration
+from raftq.wire.names import is_done_queue, work_queue_of
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
@@ -34,12 +34,12 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     """Yield the label and the text of each field."""
     header = header_of(task)  # what raftq itself stores in a job's value
     yield "id", f"{task.id}, version {task.version}"
-    yield "queue", printable(task.queue.removesuffix(DONE_SUFFIX))
+    yield "queue", printable(work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue)
     if task.key:
         yield "key", printable(task.key) + (", which a later task has now" if task.replaced else "")
     links = {"group": task.group, "parent": task.parent}
     yield from ((label, printable(name)) for label, name in links.items() if name)
-    if task.queue.endswith(DONE_SUFFIX):
+    if is_done_queue(task.queue):
         yield from _ended_job_fields(task, header)
     elif task.cancelled:
         yield "state", "cancelled, and its function has not ended yet"

@@ -28,7 +28,6 @@ from raftq.model.history import HistoryPage, WorkflowPage
 from raftq.model.streams import StreamEvent
 from raftq.model.task_logs import Append, Emit, Post, Trim, add_emits, add_log_parts
 from raftq.model.tasks import (
-    DEAD_LETTER_QUEUE_SUFFIX,
     Change,
     Delete,
     IndexedReply,
@@ -40,7 +39,6 @@ from raftq.model.tasks import (
     TaskList,
     TaskPage,
     complete_reply,
-    dead_letter_queue,
     next_attempt,
     versions_of,
     with_err,
@@ -97,6 +95,7 @@ from raftq.wire.events import (
 from raftq.wire.formats import encode
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
 from raftq.wire.membership import ClusterReply
+from raftq.wire.names import dead_letter_queue, role_of
 from raftq.wire.queue_settings import (
     Changes,
     ConfigureReply,
@@ -1257,11 +1256,7 @@ def skipped_workflows(count: int, path: str, errors: ErrorFilter) -> str:
 def dead_lettering(task: Task, err: str, queue: str | None = None) -> Change:
     """Return the change that dead-letters a task by hand. In ``QUEUE/err`` already, it only gets the new error."""
     refuse_blocked(task)
-    own = (
-        task.queue
-        if task.queue.endswith(DEAD_LETTER_QUEUE_SUFFIX)
-        else dead_letter_queue(task.queue)
-    )
+    own = task.queue if role_of(task.queue) == "dead_letter" else dead_letter_queue(task.queue)
     return task.change(queue=queue or own, delay=0, err=err or DEFAULT_DEAD_LETTER_ERROR)
 
 

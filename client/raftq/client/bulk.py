@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import FIRST, ErrorFilter, modify_skipping_conflicts
 from raftq.client.sync_client import Client, run_on
-from raftq.model.tasks import Task
+from raftq.model.tasks import Task, has_lease
 
 _ANY_ERROR: Final = ErrorFilter()
 
@@ -76,11 +76,4 @@ def unclaimed(client: Client, queue: str, errors: ErrorFilter = _ANY_ERROR) -> I
     while cursor:
         page = client.page(queue, cursor, omit_values=True)
         cursor = page.next
-        yield [
-            task for task in page.tasks if errors.matches(task) and not _is_claimed(task, now_ms)
-        ]
-
-
-def _is_claimed(task: Task, now_ms: int) -> bool:
-    # A task at version 0 is never claimed. If it has a claimant, that client inserted it over EntroQ's protocol.
-    return bool(task.claimant) and task.version > 0 and task.at > now_ms
+        yield [task for task in page.tasks if errors.matches(task) and not has_lease(task, now_ms)]

@@ -34,7 +34,7 @@ from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import JobFunction, current_job
 from raftq.jobs.definition import inline_runner
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.jobs.serialization.header import read_header
+from raftq.wire.job_header import read_header
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject

@@ -14,8 +14,8 @@ from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import encode
-from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Modification, Task
+from raftq.wire.job_header import read_header
 
 P = ParamSpec("P")
 R = TypeVar("R")

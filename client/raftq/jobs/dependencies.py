@@ -13,9 +13,10 @@ from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.handles import KEEP_HINT, Job
 from raftq.jobs.job_state import JOB
 from raftq.jobs.serialization.arguments import read_result
-from raftq.jobs.serialization.header import InvalidHeader, decode_header, read_header
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
+from raftq.wire.job_header import InvalidHeader, decode_header, read_header
+from raftq.wire.names import is_done_queue
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.outages import through_outages
 
@@ -112,7 +113,7 @@ def _header_of(id_: str, task: Task | None) -> Mapping[str, Any]:
         raise Reject(
             f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= had expired at the enqueue"
         )
-    if not task.queue.endswith(job_state.DONE_SUFFIX):
+    if not is_done_queue(task.queue):
         raise Snooze(RECHECK_DELAY)
     if task.cancelled:
         raise Reject(f"the job {id_}, whose result this one needs, was cancelled")

@@ -43,11 +43,12 @@ from raftq.jobs.migration_hints import (
     reject_unknown_options,
 )
 from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode_custom
-from raftq.jobs.serialization.header import HEADER
-from raftq.model.tasks import Insert, dead_letter_queue
+from raftq.model.tasks import Insert
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
+from raftq.wire.job_header import HEADER
+from raftq.wire.names import dead_letter_queue
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)

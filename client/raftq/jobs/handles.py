@@ -41,12 +41,13 @@ from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.held_jobs import RETRY_PAUSE_S, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
-from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.streams import StreamReader
 from raftq.model.streams import StreamEvent
 from raftq.model.tasks import Change, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
+from raftq.wire.job_header import InvalidHeader, read_header
 from raftq.wire.jobs import CHANGED, ON_REQUEST, ActionResult, CancelRequest, RequeueRequest
+from raftq.wire.names import queues_of
 from raftq.worker.exceptions import Reject
 
 P = ParamSpec("P")
@@ -264,7 +265,7 @@ class Job(MigrationHints, Generic[R_co]):
         fields = job_state.with_result(self.function.arguments, result)
 
         def finish(task: Task) -> Change | None:
-            if job_state.is_done(task, self.function.queue):
+            if job_state.is_decided(task, self.function.queue):
                 return None
             # Without a ``keep``, it is moved too: its deletion by another client would not count as a success.
             keep_ms = job_state.keep_ms_of(task, self.function.config.keep_ms)
@@ -339,8 +340,8 @@ class Job(MigrationHints, Generic[R_co]):
             if not error.ended_at:  # otherwise it has just finished without output
                 raise
         else:
-            is_done = task.queue != self.function.queue
-            _check_may_wait(self, is_done=is_done)
+            is_decided = task.queue != self.function.queue
+            _check_may_wait(self, is_decided=is_decided)
         return StreamReader(self.known_id, after, self.function.app.in_memory)
 
     # The public methods.
@@ -383,9 +384,9 @@ class Job(MigrationHints, Generic[R_co]):
             return False
         if job_state.keep_ms_of(task, self.function.config.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
-        is_done = job_state.is_done(task, self.function.queue)
-        _check_may_wait(self, is_done=is_done)
-        return not is_done
+        is_decided = job_state.is_decided(task, self.function.queue)
+        _check_may_wait(self, is_decided=is_decided)
+        return not is_decided
 
     def _decode_result(self, task: Task) -> R_co:
         if job_state.is_failed_child(task):
@@ -443,7 +444,7 @@ class Job(MigrationHints, Generic[R_co]):
                 task = await client.task(self.known_id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             raise self._missing_error() from None
-        if task.queue not in job_state.queues_of(self.function.queue):
+        if task.queue not in queues_of(self.function.queue):
             raise self._missing_error()
         return task
 
@@ -477,10 +478,10 @@ def _cancelled_text(task: Task) -> str:
     return f"the job was cancelled{reason}"
 
 
-def _check_may_wait(job: Job[Any], *, is_done: bool) -> None:
+def _check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    A job may only read the result of a job that has ended (``is_done``) and that someone else has enqueued. If it could
+    A job may only read the result of a job that has ended (``is_decided``) and that someone else has enqueued. If it could
     read that of a job which it has just enqueued, the error would depend on which of the two is faster.
 
     Raises:
@@ -492,7 +493,7 @@ def _check_may_wait(job: Job[Any], *, is_done: bool) -> None:
     current = run.state()
     # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
     is_own_job = job.is_new and job.known_id in current.enqueued
-    if is_own_job or not is_done:
+    if is_own_job or not is_decided:
         raise Reject(
             f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"
             f" pass {job.function.name}.enqueue(…) as an argument to the job that needs its result,"

@@ -18,24 +18,15 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET
 
 from raftq.jobs.serialization.arguments import Arguments
-from raftq.jobs.serialization.header import HEADER, read_header
-from raftq.model.tasks import (
-    DEAD_LETTER_QUEUE_SUFFIX,
-    MAX_QUEUE_BYTES,
-    Change,
-    Task,
-    dead_letter_queue,
-)
+from raftq.model.tasks import Change, Task
 from raftq.wire.documents import JobState
+from raftq.wire.job_header import HEADER, read_header
+from raftq.wire.names import done_queue
 
 State: TypeAlias = JobState
 
-# The cluster deletes a task in a gc=0 queue at its arrival time, which is set to the end of the job's keep time.
-DONE_SUFFIX: Final = "/done/gc=0"
-MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
 _UNIQUE_BYTES: Final = 16
 JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
-FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")
 # Reasons for ``Task.cancelled``.
 EXPIRED: Final = "no worker started it in time"
 
@@ -57,35 +48,14 @@ TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 # --- the state of a job -------------------------------------------------------------------------
 
 
-def done_queue(queue: str) -> str:
-    """Return the name of the done queue for a function's queue."""
-    return queue + DONE_SUFFIX
-
-
-def queues_of(queue: str) -> list[str]:
-    """Return a function's queue, its dead-letter queue and its done queue."""
-    return [queue, dead_letter_queue(queue), done_queue(queue)]
-
-
-def queue_of_function(queue: str) -> str:
-    """Return a function's queue, given that queue, its dead-letter queue or its done queue."""
-    return queue.removesuffix(DONE_SUFFIX).removesuffix(DEAD_LETTER_QUEUE_SUFFIX)
-
-
 def is_failed_child(task: Task) -> bool:
     """Return whether a job has failed and has handed its error to its workflow. The task must come from a read."""
     return bool(task.cancelled) and task.state == "failed"
 
 
-def is_done(task: Task, queue: str) -> bool:
-    """Return whether a job has finished or was cancelled. A failed job is not done: it may be requeued."""
+def is_decided(task: Task, queue: str) -> bool:
+    """Return whether a job has finished or was cancelled. A dead letter can still be requeued."""
     return task.queue == done_queue(queue) or bool(task.cancelled)
-
-
-def is_held(task: Task, queue: str, now_ms: int) -> bool:
-    """Return whether a worker holds the lease of a job, even if the job was cancelled."""
-    is_claimed = bool(task.claimant and task.version) and task.at > now_ms
-    return task.queue == queue and is_claimed and not task.after
 
 
 def has_failed(task: Task) -> bool:

@@ -16,7 +16,6 @@ from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.handles import Job
-from raftq.jobs.serialization.header import HEADER
 from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
 from raftq.model.task_logs import add_emits, add_log_parts
@@ -25,6 +24,7 @@ from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
+from raftq.wire.job_header import HEADER
 from raftq.worker.completions import with_lists
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction

@@ -25,9 +25,9 @@ from raftq.jobs.history import result_for_history
 from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import encode_value
+from raftq.wire.job_header import InvalidHeader, read_header
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 

@@ -22,8 +22,6 @@ from raftq.wire.durations import Duration, duration_ms
 
 T = TypeVar("T")
 
-DEAD_LETTER_QUEUE_SUFFIX: Final = "/err"
-MAX_QUEUE_BYTES: Final = 256  # the longest queue name that a node accepts
 MAX_ATTEMPT: Final = 2**31 - 1  # the highest ``attempt`` that a node accepts
 _ONLY_IN_READS: Final = ("claimed_at", "state", "function")
 
@@ -443,7 +441,7 @@ def next_attempt(task: Task) -> int:
     return min(task.attempt + 1, MAX_ATTEMPT)
 
 
-def dead_letter_queue(queue: str) -> str:
-    """Return the name of a queue's dead-letter queue, ``QUEUE/err``. A long name is truncated to fit the suffix."""
-    room_bytes = MAX_QUEUE_BYTES - len(DEAD_LETTER_QUEUE_SUFFIX)
-    return queue.encode()[:room_bytes].decode(errors="ignore") + DEAD_LETTER_QUEUE_SUFFIX
+def has_lease(task: Task, now_ms: int) -> bool:
+    """Return whether a client holds a task at a log time. Unlike ``Task.state``, this also holds for a cancelled one."""
+    # At version 0, the claimant has only inserted it, over EntroQ's protocol.
+    return bool(task.claimant and task.version) and task.at > now_ms and not task.after

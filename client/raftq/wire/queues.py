@@ -1,12 +1,12 @@
 """Documents for queues and their task counts."""
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import Document, ExactNames, Order, Prefixes, TopLevelReply
+from raftq.wire.names import Role
 
-SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 QueueSort = Literal["name", "tasks"]
 
 
@@ -48,7 +48,7 @@ class Queue(TopLevelReply, kw_only=True):
     blocked: int = 0  # the delayed tasks that wait for other tasks
     retrying: int = 0  # the other delayed tasks that have an error
     suspended: int = 0  # the other delayed tasks that are workflows in progress
-    role: Literal["work", "dead_letter", "done", "schedules"] = "work"
+    role: Role = "work"
     function: str = ""  # the work queue to which this one belongs, or its own name
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``, if a worker has declared ``function``
     # What ``max_running`` limits: the claimed tasks and the workflows that have started. Missing if it is ``claimed``.

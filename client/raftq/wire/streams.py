@@ -7,7 +7,6 @@ from msgspec import UNSET, Raw, UnsetType, json
 from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, WaitMs
 from raftq.wire.task_logs import EndState
 
-MAX_STREAM_BYTES: Final = 16 * 2**20
 EVENT_BYTES: Final = 33  # what an event counts toward that, beside its value and its step
 
 EventType = Literal["chunk", "retry", "end"]

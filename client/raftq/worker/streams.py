@@ -24,7 +24,8 @@ from raftq.errors import DependencyError, MisuseError, Overloaded
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Modification, Task
 from raftq.transport.clock import Clock
-from raftq.wire.streams import EVENT_BYTES, MAX_STREAM_BYTES
+from raftq.wire.names import MAX_STREAM_BYTES
+from raftq.wire.streams import EVENT_BYTES
 from raftq.worker.exceptions import Reject, Snooze
 
 BATCH_INTERVAL_S: Final = 0.05

@@ -17,6 +17,7 @@ from raftq.jobs.enqueue import never_duplicate
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire.journal import entries as wire
+from raftq.wire.names import FAILURE_CODES, done_queue
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.outages import through_outages
 from raftq.workflows.flow import ChildCall
@@ -48,7 +49,7 @@ async def key_takeover(client: AsyncClient, insert: Insert, machine: Machine) ->
     read = partial(client.tasks, insert.queue, key=insert.key)
     for old in await through_outages(client, read) if insert.key else ():
         is_obsolete = old.parent in machine.predecessors or old.id in machine.failed_children()
-        if is_obsolete and old.queue == job_state.done_queue(insert.queue):
+        if is_obsolete and old.queue == done_queue(insert.queue):
             return old.change(queue=old.queue, at=old.at)
     return None
 
@@ -67,7 +68,7 @@ def event_of(outcome: LogRecord, command: Command) -> wire.Event:
     code, so the workflow must wait instead of compensating.
     """
     number, function = command.number, command.action.function
-    has_failed = outcome.reason_code in job_state.FAILURE_CODES
+    has_failed = outcome.reason_code in FAILURE_CODES
     if outcome.reason_code and not has_failed:
         return wire.Stopped(number)
     try:

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Task
+from raftq.wire.job_header import read_header
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Entry
 from raftq.wire.journal.forks import has_failed

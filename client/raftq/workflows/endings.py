@@ -9,11 +9,11 @@ from raftq.jobs import job_state, results
 from raftq.jobs.current import MAX_PROGRESS_BYTES
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
-from raftq.jobs.serialization.header import ZONES
 from raftq.model.tasks import MAX_ATTEMPT, Change, Modification, Task, next_attempt
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import DAY_MS
+from raftq.wire.job_header import ZONES
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.forks import default_step, fork_advice, repeated_success

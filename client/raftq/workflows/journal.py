@@ -17,10 +17,10 @@ from msgspec import Raw
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, NotFound, Overloaded
-from raftq.jobs.job_state import done_queue
 from raftq.model.task_logs import Append, Trim
 from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire.journal import entries as wire
+from raftq.wire.names import done_queue
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
 from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze

@@ -19,10 +19,10 @@ from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.dependencies import aended_jobs
 from raftq.jobs.handler import Middleware
-from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
+from raftq.wire.job_header import InvalidHeader, read_header
 from raftq.wire.jobs import ON_REQUEST, SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal import signals

@@ -14,10 +14,10 @@ from msgspec import Raw
 
 from raftq.errors import InvalidRequest
 from raftq.jobs.serialization.arguments import Result, check_hint
-from raftq.jobs.serialization.header import Zones
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
 from raftq.model.values import encode_value
 from raftq.wire.formats import MalformedError, check_nesting
+from raftq.wire.job_header import Zones
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
 
 # An outline shows only so much of a value.

@@ -16,6 +16,7 @@ from typing import Annotated, Final
 import msgspec
 import structlog
 
+from raftq.wire.names import prefix_of
 from raftq.wire.tokens import MAX_SECRET_CHARS, check_name, digest_of
 from raftq_cluster.auth.issuer import IssuerEntry
 from raftq_cluster.auth.signed_tokens import SignedTokens
@@ -23,7 +24,6 @@ from raftq_cluster.auth.tokens import Cap, Principal, parse_grants
 from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles, read_secret
 from raftq_cluster.config.loader import parse_size
-from raftq_cluster.core.patterns import prefix_of
 
 MAX_FILE_BYTES: Final = 4 * 2**20
 MAX_TOKENS: Final = 10_000

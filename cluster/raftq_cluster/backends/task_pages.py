@@ -16,11 +16,11 @@ from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.backends.api import BackendError, ReadRequest, TaskPage, TaskRows
 from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import Docs, GroupUse, QueueSettings, Tasks
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED

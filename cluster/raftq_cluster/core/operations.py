@@ -484,7 +484,7 @@ class MovePrefix(NamedTuple):
 
 
 class Collect(NamedTuple):
-    """Delete up to ``limit`` ready tasks of a queue, if the time in its name has come; see ``tables/gc_names``."""
+    """Delete up to ``limit`` ready tasks of a queue, if the time in its name has come; see ``raftq.wire.names``."""
 
     kind: Annotated[int, COLLECT]
     queue: str

@@ -5,8 +5,9 @@ refusal is an outcome too, not an exception.
 """
 
 from collections.abc import Iterable
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftq.wire.names import Role
 from raftq_cluster.core.field_types import (
     PLAIN_TASK,
     Count,
@@ -334,10 +335,6 @@ Outcome: TypeAlias = (
     | Refused
     | NotDone
 )
-
-
-Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
-"""What a queue is for; see ``tables/task_state``."""
 
 
 class QueueStats(NamedTuple):

@@ -212,7 +212,7 @@ class OneFailure(NamedTuple):
 
 
 class Collectable(NamedTuple):
-    """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
+    """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``raftq.wire.names``.
 
     ``query_number`` counts the caller's queries. If there are very many names, it selects the slice to examine.
     Result: :class:`Collectables`.

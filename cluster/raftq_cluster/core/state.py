@@ -18,6 +18,7 @@ deferred.
 from collections.abc import Iterator
 from typing import Any, Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.field_types import (
@@ -33,7 +34,6 @@ from raftq_cluster.core.field_types import (
 from raftq_cluster.core.log_records import CANCEL, LOG_OF, OUTCOME, RETRY, LogRecord, encode
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables.by_name import ByName

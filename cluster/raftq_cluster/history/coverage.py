@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftq_cluster.core.patterns import prefix_of
+from raftq.wire.names import prefix_of
 
 MAX_EVICTIONS: Final = 100  # prefixes that a coverage names; older evictions count for all prefixes
 ALL_PREFIXES: Final = "/"  # no prefix has a slash

@@ -17,11 +17,12 @@ from typing import Final, NamedTuple
 from msgspec import DecodeError, Struct, json
 
 from raftq.wire.history import Selection
+from raftq.wire.names import companion_queue, prefix_of
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import DocRow, NotDone, Refused
-from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, companion_queue, matches, prefix_of
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, matches
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES
 from raftq_cluster.history import store

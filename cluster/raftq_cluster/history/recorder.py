@@ -11,10 +11,10 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import optional_bytes, with_fields
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history.coverage import Span

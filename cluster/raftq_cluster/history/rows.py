@@ -16,14 +16,16 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import DecodeError, Raw, Struct, field, json
 
 from raftq.wire.history import MAX_FIELD_BYTES, Signal, Step
+from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import SignalWait, TimelineMap
+from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.core import events as kinds
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import HistoryEvent
-from raftq_cluster.core.tables.task_state import role_of, state_of
+from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.history.workflows import recorded_timeline
 
 # The outcomes of rows. The first three are the states of records.
@@ -43,7 +45,6 @@ _EVENT_BITS: Final = 20  # a log entry has fewer than 2**20 events
 _MAX_BINARY_BYTES: Final = (MAX_FIELD_BYTES - 2) // 4 * 3  # fits as a string in Base64
 _MAX_PARENTS: Final = 100
 _MAX_PARENT_CHARS: Final = 64  # the longest id
-_HEADER: Final = "#"
 _members: Final = json.Decoder(dict[str, Raw]).decode
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -116,7 +117,7 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
     for position, event in enumerate(events, last_position(index - 1) + 1):
         kind, _, retention_ms, started, task, after, _, _ = event
         outcome = _OUTCOME_OF_EVENT[kind]
-        if kind == kinds.MOVED and after is not None and role_of(after.queue) == "done":
+        if kind == kinds.MOVED and after is not None and is_done_queue(after.queue):
             outcome = FINISHED  # by another client, unless it is cancelled
         worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
         error = after.err if after is not None and outcome in {FAILED, RETRIED} else ""
@@ -193,10 +194,10 @@ def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
             members = _members(value)
         except (DecodeError, ValueError, RecursionError):
             return value, _NO_HEADER
-        if (header := _header_in(bytes(members.pop(_HEADER, b"")))) is not _NO_HEADER:
+        if (header := _header_in(bytes(members.pop(HEADER, b"")))) is not _NO_HEADER:
             details.parents = [id_[:_MAX_PARENT_CHARS] for id_ in header.jobs[:_MAX_PARENTS]]
             if header.zones:  # they belong to the arguments
-                members[_HEADER] = Raw(b'{"zones":%b}' % bytes(header.zones))
+                members[HEADER] = Raw(b'{"zones":%b}' % bytes(header.zones))
             return json.encode(members), header
     return value, _NO_HEADER
 

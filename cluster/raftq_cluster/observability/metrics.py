@@ -28,9 +28,9 @@ from prometheus_client.registry import Collector
 
 from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.events import OTHERS, Counts
+from raftq.wire.names import dead_letter_queue, role_of
 from raftq_cluster.backends.api import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.observability.time_histogram import exposition
 
 MAX_QUEUES_SHOWN: Final = 100  # queues with their own series; bounds the size of a scrape
@@ -381,8 +381,8 @@ def _queue_metrics(reading: Reading) -> Iterator[GaugeMetricFamily]:
     # The largest queues get their own label. The others share two labels: one for dead-letter queues, one for the rest.
     for rank, queue in enumerate(sorted(reading.queues, key=lambda stats: -stats.tasks)):
         others = (
-            OTHER_QUEUES + DEAD_LETTER_SUFFIX
-            if queue.name.endswith(DEAD_LETTER_SUFFIX)
+            dead_letter_queue(OTHER_QUEUES)
+            if role_of(queue.name) == "dead_letter"
             else OTHER_QUEUES
         )
         rows_by_label[queue.name if rank < MAX_QUEUES_SHOWN else others].append(queue)

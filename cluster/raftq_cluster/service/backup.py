@@ -27,6 +27,7 @@ from raftq.wire.export_file import (
     RecordCounts,
     Writer,
 )
+from raftq.wire.names import MAX_QUEUE_BYTES
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
@@ -329,12 +330,12 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _check_counters(*[position for position in record[2:] if type(position) is int])
     elif kind == snapshot.QUEUE:
         _, queue, next_serial, *_ = record
-        _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)
+        _check_name(queue, "a queue's name", MAX_QUEUE_BYTES)
         _check_counters(next_serial)
     elif kind == snapshot.TOKEN_BUCKET:
         _, name, *_ = record
         queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
-        _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)
+        _check_name(queue, "a queue's name", MAX_QUEUE_BYTES)
         _check_name(group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.service.quotas.fair_lru import FairLru, K
 
 MAX_WORKERS: Final = 5_000  # more than the default ``max_connections``

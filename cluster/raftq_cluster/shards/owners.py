@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.outcomes import NotDone
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.tables.prefixes import OWNED, RELEASED, PrefixRow, can_match
 from raftq_cluster.shards.shard_file import ShardFile
 

@@ -16,13 +16,13 @@ from typing import Any
 
 import structlog
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.backends.api import UNKNOWN, Sink
 from raftq_cluster.backends.raft.proposals.proposals import JoiningSink
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.fencing import misses_tasks
 from raftq_cluster.core.outcomes import MISSING, NotDone, Outcome, Refused, Renewed
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import pattern_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service

@@ -24,11 +24,11 @@ from typing import Any, Final
 import structlog
 
 from raftq.wire.formats import Format, decode, encode
+from raftq.wire.names import prefix_of
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.outcomes import STORE_FULL, NotDone, Outcome, Refused
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import ANY_SIZE, Tasks
 from raftq_cluster.core.routing_keys import parts_of
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits

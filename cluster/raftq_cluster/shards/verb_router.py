@@ -14,10 +14,10 @@ from raftq.wire.diagnosis import ProblemsReply
 from raftq.wire.documents import TasksRequest
 from raftq.wire.events import TaskEventsReply
 from raftq.wire.formats import Format
+from raftq.wire.names import prefix_of
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.operations import with_header
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import Grants
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi

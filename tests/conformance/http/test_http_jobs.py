@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 from tests.support.in_process.http_node import Peer, serving
 
-from raftq.jobs.job_state import RESULT, done_queue
-from raftq.jobs.serialization.header import HEADER
+from raftq.jobs.job_state import RESULT
+from raftq.wire.job_header import HEADER
+from raftq.wire.names import done_queue
 
 pytestmark = pytest.mark.asyncio
 

@@ -11,9 +11,9 @@ import msgspec
 import pydantic
 
 import raftq
-from raftq.jobs.serialization.header import HEADER, Header
 from raftq.jobs.serialization.stored_errors import load_error, name_of, store_error
 from raftq.testing import InMemoryApp
+from raftq.wire.job_header import HEADER, Header
 from raftq.wire.journal.entries import StoredError
 from tests.fuzz.source import Source
 from tests.fuzz.trees import NUMBERS, ODD, TEXTS

@@ -13,8 +13,8 @@ from tests.support.processes.deployments import OF_THREE
 
 from raftq import App, AsyncClient, Insert, Job, JobFailed
 from raftq.client.sync_client import arun_on
-from raftq.jobs.job_state import done_queue
 from raftq.jobs.scheduling.scheduler import ScheduleTask
+from raftq.wire.names import done_queue
 
 JOBS = 60
 RUNNING = 3

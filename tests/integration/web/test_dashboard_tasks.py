@@ -7,7 +7,7 @@ from tests.support.apps.web_shop import Shop
 from tests.support.auth.tokens import secret_of
 
 from raftq import Insert
-from raftq.wire.queues import SQS_PREFIX
+from raftq.wire.names import SQS_PREFIX
 
 
 def test_task_page_shows_progress_note_and_condensed_history(shop: Shop) -> None:

@@ -3,11 +3,11 @@
 import pytest
 from tests.support.state_machine.task_table import TaskTable, renew, target
 
+from raftq.wire.names import dead_letter_queue
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import state
 from raftq_cluster.core.events import EXPIRED, FAILED
 from raftq_cluster.core.outcomes import Renewed
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, companion_queue
 
 ONCE = op.Configure(op.CONFIGURE, (), "/a", None, None, None, max_expired_leases=1)
 
@@ -65,7 +65,7 @@ def test_max_expired_leases_decrease_applies_at_next_lease_expiry(table: TaskTab
 
 
 def test_companion_queue_truncates_long_name_to_fit_suffix() -> None:
-    assert companion_queue("é" * 128, DEAD_LETTER_SUFFIX) == "é" * 126 + "/err"
+    assert dead_letter_queue("é" * 128) == "é" * 126 + "/err"
 
 
 def test_max_expired_leases_dead_letters_bounded_number_of_tasks_per_entry(

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftq_cluster.core.tables.gc_names import (
+from raftq.wire.names import (
     MALFORMED,
     gc_after_ms,
     parse_gc_time,

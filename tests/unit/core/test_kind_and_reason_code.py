@@ -10,10 +10,10 @@ from tests.support.state_machine.task_table import TaskTable, modify, target
 from raftq import Client, Insert, InvalidRequest, Task
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire import documents
+from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.core import field_types
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import modification
-from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 
 
 @pytest.fixture

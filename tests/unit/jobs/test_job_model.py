@@ -42,6 +42,7 @@ from raftq.jobs.handler import handler_of
 from raftq.jobs.worker_setup import handle_jobs
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.documents import Document, Reply
+from raftq.wire.names import done_queue
 
 EPISODES = int(os.environ.get("RAFTQ_MODEL_EPISODES", "35"))
 STEPS = 50
@@ -261,7 +262,7 @@ async def test_jobs_follow_every_cell_of_the_table() -> None:
 async def ends_failed_job_first(client: AsyncClient, old: Task, insert: Insert) -> Insert:
     """Replacing a job takes two requests, and the first looks like its end to the dependents."""
     if old.origin:
-        await client.modify(changes=[old.change(queue=job_state.done_queue(QUEUE), delay=0)])
+        await client.modify(changes=[old.change(queue=done_queue(QUEUE), delay=0)])
         await client.delete(await client.task(old.id))
     return insert
 

@@ -14,12 +14,12 @@ from tests.support.in_process.node import ManualClock, running
 
 import raftq_cluster
 from raftq.jobs import job_state
-from raftq.jobs.scheduling.deploy_sync import FUNCTIONS_SUFFIX
 from raftq.jobs.scheduling.scheduler import schedules_queue
-from raftq.jobs.serialization.header import ZONES, Header
 from raftq.wire.formats import MalformedError, decode
+from raftq.wire.job_header import ZONES, Header
 from raftq.wire.journal import entries
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
+from raftq.wire.names import FUNCTIONS_SUFFIX, done_queue
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.api import InboxTask
@@ -44,7 +44,7 @@ OF_ENQUEUER: Final = {
 }
 
 WORKER_QUEUES: Final = {
-    "a job has finished with this result": job_state.done_queue(QUEUE),
+    "a job has finished with this result": done_queue(QUEUE),
     "a job is due in any queue": schedules_queue("/shop"),
 }
 WORKER_NAMESPACES: Final = {
@@ -192,7 +192,7 @@ async def test_expired_job_with_keep_is_cancelled_not_finished() -> None:
         clock.now_ms += 1_000
         await node.service.run([op.Tick()])
         task = await ask(enqueuer, {"id": "t"}, "task")
-    assert (task.queue, bool(task.cancelled)) == (job_state.done_queue(QUEUE), True)
+    assert (task.queue, bool(task.cancelled)) == (done_queue(QUEUE), True)
 
 
 class OnlyOwnClaimant(PolicyAgent):

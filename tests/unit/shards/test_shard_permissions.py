@@ -4,8 +4,8 @@ import pytest
 from tests.support.in_process.shard_pair import client_of, joined_shards, put
 
 import raftq
+from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.auth.tokens import Principal, parse_grants
-from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.access.authorization import AuthorizedService
 

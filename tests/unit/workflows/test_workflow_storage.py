@@ -10,9 +10,9 @@ import raftq
 from raftq.testing.clock import settle
 from raftq.transport.backoff import Backoff
 from raftq.wire import documents
+from raftq.wire.names import done_queue
 from raftq.worker import commits
 from raftq.workflows import journal, runner
-from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.restore import restore
 
 ADDRESS = "ada@example.org"
@@ -55,7 +55,7 @@ def test_deleting_workflow_deletes_its_journal_and_its_mail(app, jobs, backend, 
     if is_finished:
         jobs.advance()
     assert ADDRESS in repr(list(backend._machine.snapshot()))
-    delete_all(app.client, order.queue + FINISHED_SUFFIX * is_finished)
+    delete_all(app.client, done_queue(order.queue) * is_finished)
     assert ADDRESS not in repr(list(backend._machine.snapshot()))
 
 
@@ -99,7 +99,7 @@ def test_deleting_finished_workflows_frees_a_full_store(app, jobs, backend):
     limit_store(jobs, backend, -100_000)
     with pytest.raises(raftq.Overloaded):
         asyncio.run(jobs.queue.call("modify", insert_request()))
-    delete_all(app.client, order.queue + FINISHED_SUFFIX)
+    delete_all(app.client, done_queue(order.queue))
     asyncio.run(jobs.queue.call("modify", insert_request()))
 
 

@@ -12,10 +12,11 @@ from typing import Any, Final
 from raftq.adapters.backlogs.importer import import_driver
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import Location
-from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.errors import RaftqError
 from raftq.model.docs import DocInsert
+from raftq.wire.names import MAX_LEASE_MS
 
 PAGE_SIZE: Final = 1_000  # keys to scan in one Redis request
 TASK_PREFIX: Final = "celery-task-meta-"

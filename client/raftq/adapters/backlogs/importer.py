@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raftq.adapters.expiring_docs import CLAIMANT, MAX_LEASE_MS
+from raftq.adapters.expiring_docs import CLAIMANT
 from raftq.client.bulk import batches
 from raftq.client.sync_client import Client
 from raftq.errors import DependencyError, InvalidRequest, RaftqError, TooLarge
 from raftq.model.docs import DocInsert
 from raftq.model.tasks import Insert
+from raftq.wire.names import MAX_LEASE_MS
 
 NAMESPACE: Final = "/imported/gc=0"  # with gc=0, the cluster deletes a marker when its lease ends
 # Client libraries of the sources. Their exceptions are reported as failures to read the source.

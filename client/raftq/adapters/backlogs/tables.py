@@ -8,7 +8,8 @@ from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 from raftq.adapters.backlogs.importer import PendingTask, import_driver
-from raftq.model.tasks import Insert, dead_letter_queue
+from raftq.model.tasks import Insert
+from raftq.wire.names import dead_letter_queue
 
 PAGE_SIZE: Final = 1_000  # rows to read in one query
 MAX_NAME_BYTES: Final = 64  # raftq's limit for task ids and group names

@@ -19,11 +19,12 @@ Once the body is sent, the docs get the lifetime of a result. They are deleted i
 import contextlib
 from typing import Any, Final
 
-from raftq.adapters.expiring_docs import MAX_IDS, MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_IDS, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, TooLarge
 from raftq.model.docs import DocInsert
+from raftq.wire.names import MAX_LEASE_MS
 
 MAX_PARTS: Final = 10_000  # the most docs that one request can list
 MAX_SIZES: Final = 1_000  # chord sizes that a process caches

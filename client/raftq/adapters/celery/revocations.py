@@ -14,11 +14,12 @@ from typing import Any, Final
 
 from raftq.adapters.celery.layout import Location
 from raftq.adapters.celery.messages import Message
-from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, run_on
 from raftq.errors import RaftqError
+from raftq.wire.names import MAX_LEASE_MS
 
 LIFETIME_MS: Final = MAX_LEASE_MS  # a revocation is forgotten after these 7 days
 PAGE_DOCS: Final = 10_000

@@ -6,11 +6,12 @@ from taskiq import AsyncResultBackend, TaskiqResult
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
-from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.adapters.taskiq.connected import Connected
 from raftq.wire.durations import Duration, duration_ms
+from raftq.wire.names import MAX_LEASE_MS
 from raftq.worker.outages import retry_until_resolved
 
 R = TypeVar("R")

@@ -9,10 +9,11 @@ from typing import Final, NamedTuple, Self
 
 from taskiq.scheduler.scheduled_task import ScheduledTask
 
-from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.client.async_client import AsyncClient
 from raftq.model.tasks import Insert
+from raftq.wire.names import MAX_LEASE_MS
 from raftq.worker.outages import retry_until_resolved
 
 TICK_LABEL: Final = "raftq_tick"

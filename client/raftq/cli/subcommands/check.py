@@ -22,6 +22,7 @@ from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.option_types import DURATION
 from raftq.errors import RaftqError, UntrustedCertificate
 from raftq.wire.durations import format_duration
+from raftq.wire.names import role_of
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -206,8 +207,6 @@ def _check_with_fallback(
 
 def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresholds) -> Report:
     """Check what the nodes report, the cluster's time, and the thresholds of the queues."""
-    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX
-
     cluster = client.cluster()
     local_ms = wall_clock_ms()
     findings = [
@@ -230,9 +229,7 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
         return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
     # Failed tasks stay until an operator handles them, so dead-letter queues count only if --queue names them.
-    checked = [
-        queue for queue in stats if queues or not queue.name.endswith(DEAD_LETTER_QUEUE_SUFFIX)
-    ]
+    checked = [queue for queue in stats if queues or role_of(queue.name) != "dead_letter"]
     for queue in checked:
         findings += _check_queue(queue, cluster_ms, thresholds)
     ready = sum(queue.ready for queue in checked)

@@ -14,7 +14,6 @@ from raftq.cli.job_search import (
     ACTIVE_STATES,
     FINAL_STATES,
     MAX_QUEUES,
-    SCHEDULES,
     filter_options,
     find_jobs,
     is_function,
@@ -22,6 +21,7 @@ from raftq.cli.job_search import (
     spelled_path,
 )
 from raftq.cli.suggestions import warn_if_unknown_path
+from raftq.wire.names import SCHEDULES_SUFFIX
 
 if TYPE_CHECKING:
     from raftq import Client, Task
@@ -133,7 +133,9 @@ def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     rows = {name: JobCounts(name=name) for name in served}
     rows |= {row.name: row for row in client.job_counts(prefix=prefixes, limit=MAX_QUEUES)}
     # Without a path, hide the queues whose names cannot be those of functions.
-    names = [name for name in rows if is_function(name) or (path and not name.endswith(SCHEDULES))]
+    names = [
+        name for name in rows if is_function(name) or (path and not name.endswith(SCHEDULES_SUFFIX))
+    ]
     counts = [rows[name] for name in sorted(names)]
     if path and not counts:
         warn_if_unknown_path(invocation, client, path)

@@ -246,18 +246,21 @@ def worker_args(config: Mapping[str, Any], module: str) -> list[str]:
 
 def _finish(job: "Task") -> "Change | None":
     """Return the change that marks a job as finished, unless it has ended."""
-    from raftq.jobs.job_state import is_done, move_to_done, queue_of_function
+    from raftq.jobs.job_state import is_decided, move_to_done
+    from raftq.wire.names import work_queue_of
 
-    queue = queue_of_function(job.queue)
-    return None if is_done(job, queue) else move_to_done(job, queue, job.keep_ms or 0, result=None)
+    queue = work_queue_of(job.queue)
+    return (
+        None if is_decided(job, queue) else move_to_done(job, queue, job.keep_ms or 0, result=None)
+    )
 
 
 def _row(job: "Task", prefix: str) -> tuple[str, ...]:
     """Return the cells of a job, in the order of ``HEADERS``."""
-    from raftq.jobs.job_state import queue_of_function
-    from raftq.jobs.serialization.header import HEADER
+    from raftq.wire.job_header import HEADER
+    from raftq.wire.names import work_queue_of
 
-    queue = queue_of_function(job.queue)
+    queue = work_queue_of(job.queue)
     state = job.state
     created = "" if state == "finished" else _format_time(job.created)  # as in PerfectQueue
     data = job.value

@@ -223,12 +223,12 @@ def remove(invocation: Invocation, ids: tuple[str, ...]) -> None:
     """
     from raftq.cli.reports import report_count
     from raftq.cli.targets import read_tasks
-    from raftq.jobs.scheduling.scheduler import SCHEDULES
+    from raftq.wire.names import SCHEDULES_SUFFIX
 
     with invocation.client() as client:
         tasks = read_tasks(client, ids)
         # Check the queue and not the value, so that a schedule with an invalid value can be deleted.
-        _refuse_unknown({task.id for task in tasks if not task.queue.endswith(SCHEDULES)})
+        _refuse_unknown({task.id for task in tasks if not task.queue.endswith(SCHEDULES_SUFFIX)})
         client.modify(deletes=tasks, dry_run=invocation.dry_run)
         report_count(invocation, len(tasks), "deleted")
 
@@ -284,11 +284,12 @@ def _read_schedules(invocation: Invocation, client: "Client", prefix: str) -> "l
     """Return the schedules of all apps, sorted by next run. Warn about tasks that are not valid schedules."""
     from raftq.cli.subcommands.queues import MAX_QUEUES
     from raftq.errors import InvalidRequest
-    from raftq.jobs.scheduling.scheduler import SCHEDULES, read_schedule
+    from raftq.jobs.scheduling.scheduler import read_schedule
+    from raftq.wire.names import SCHEDULES_SUFFIX
 
     tasks = []
     for queue in client.queues(prefix=prefix, limit=MAX_QUEUES):
-        if not queue.name.endswith(SCHEDULES):
+        if not queue.name.endswith(SCHEDULES_SUFFIX):
             continue
         for task in _tasks_of(client, queue.name):
             try:

@@ -32,9 +32,9 @@ from raftq.model.tasks import Modification
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.clock import Clock
 from raftq.wire.history import DEFAULT_HISTORY_MS
+from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq.wire.queue_settings import Settings
 
-FUNCTIONS_SUFFIX: Final = "/raftq-functions"
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
 PROBE_INTERVAL_MS: Final = 50_000  # the minimum time between probes, across all workers
 MAX_MISSED_PROBES: Final = 4  # after that, the current code counts as gone

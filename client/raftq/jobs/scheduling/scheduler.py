@@ -31,15 +31,15 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest, PermissionDenied
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
-from raftq.jobs.job_state import has_failed, is_held
+from raftq.jobs.job_state import has_failed
 from raftq.jobs.scheduling.schedule import Schedule
-from raftq.model.tasks import Insert, Modification, Task
+from raftq.model.tasks import Insert, Modification, Task, has_lease
 from raftq.wire.durations import DAY_MS
 from raftq.wire.jobs import ScheduledJob
+from raftq.wire.names import SCHEDULES_SUFFIX
 from raftq.worker.exceptions import Reject
 from raftq.worker.outages import through_outages
 
-SCHEDULES: Final = "/schedules"
 # A schedule that no worker's code has any more is deleted after this time. The delay is needed because during a deploy
 # only some workers have the schedule.
 UNUSED_LIFETIME_MS: Final = 7 * DAY_MS
@@ -133,7 +133,7 @@ def read_schedule(task: Task) -> ScheduleTask:
 
 def schedules_queue(path: str) -> str:
     """Return the name of the queue with an app's schedules."""
-    return f"{path}{SCHEDULES}"
+    return f"{path}{SCHEDULES_SUFFIX}"
 
 
 class ScheduleRunner:
@@ -191,7 +191,7 @@ class ScheduleRunner:
         is_defined = schedule.queue in self._defined
         # A workflow also runs between its claims, unless a step is failing or its code is missing.
         is_live_workflow = last.kind == "workflow" and last.claims and not last.err
-        if is_live_workflow or is_held(last, last.queue, now_ms):
+        if is_live_workflow or has_lease(last, now_ms):
             return _advance(task, schedule, enqueue=schedule.overlap)
         is_abandoned = (
             not (is_defined or last.claims) and now_ms - last.created > UNUSED_LIFETIME_MS

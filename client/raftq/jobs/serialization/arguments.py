@@ -22,11 +22,11 @@ from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 import msgspec
 
 from raftq.jobs.migration_hints import hint_for_call
-from raftq.jobs.serialization.header import HEADER, ZONES, Zones, read_header
 from raftq.jobs.serialization.pydantic_hints import adapter_of
 from raftq.jobs.serialization.round_trip import compare
 from raftq.jobs.serialization.zones import with_zones
 from raftq.model.values import to_plain
+from raftq.wire.job_header import HEADER, ZONES, Zones, read_header
 from raftq.worker.signatures import annotations_of, signature_of
 
 _RESULT: Final = "result"  # the name of a result in errors, and in the paths of its time zones

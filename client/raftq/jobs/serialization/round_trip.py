@@ -37,7 +37,7 @@ from datetime import UTC, datetime, time
 from functools import lru_cache
 from typing import Any, Final
 
-from raftq.jobs.serialization.header import Zones
+from raftq.wire.job_header import Zones
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

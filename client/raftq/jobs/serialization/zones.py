@@ -16,8 +16,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
 
-from raftq.jobs.serialization.header import Zones
 from raftq.jobs.serialization.round_trip import compared_field_names
+from raftq.wire.job_header import Zones
 
 
 def zone_named(name: str) -> ZoneInfo | None:

@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.backends.api import InboxTask, InsertValidator, Load
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.patterns import prefix_of
 
 MAX_TASKS: Final = 1_000  # in one batch: about 30 ms of work for the node
 MAX_BYTES: Final = 4 * 2**20  # a batch ends with the task that reaches this size

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import starmap
 from typing import NamedTuple
 
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import task_keys
 from raftq_cluster.core.handlers.move_permissions import facts_of, further_permissions
@@ -30,7 +31,7 @@ from raftq_cluster.core.permissions import DELETE as MAY_DELETE
 from raftq_cluster.core.permissions import INSERT as MAY_INSERT
 from raftq_cluster.core.permissions import NAMES, READ, Grants, allows
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.task_state import is_worker_queue, work_queue_of
+from raftq_cluster.core.tables.task_state import is_worker_queue
 
 
 class RequiredPermission(NamedTuple):

@@ -14,18 +14,19 @@ operators see it, and the next use of its key stays blocked.
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.wire.names import (
+    done_queue,
+    is_done_queue,
+    prefix_of,
+    role_of,
+    work_queue_of,
+)
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, reason_code_of, with_fields
 from raftq_cluster.core.outcomes import Refused, TaskRow
-from raftq_cluster.core.patterns import (
-    FINISHED_SUFFIX,
-    companion_queue,
-    prefix_of,
-)
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of, work_queue_of
+from raftq_cluster.core.tables.task_state import is_dead_lettered
 
 # How long a cancelled task without ``keep_ms`` is kept, so that its reason can be read and later dependents see it.
 DEFAULT_KEEP_MS: Final = 3_600_000
@@ -65,9 +66,9 @@ def must_end(state: State, task: Task) -> bool:
 def adjusted(state: State, old: TaskRow, new: TaskRow) -> TaskRow:
     """Return the result of a change, ``new``, corrected for a task that is cancelled or replaced."""
     fields = OptionalFields(*old.optional)
-    if not (fields.cancelled or fields.replaced) or gc_after_ms(new.queue) == 0:
+    if not (fields.cancelled or fields.replaced) or is_done_queue(new.queue):
         return new
-    if gc_after_ms(old.queue) == 0:  # it is requeued
+    if is_done_queue(old.queue):  # it is requeued
         return new._replace(optional=with_fields(old.optional, cancelled="", reason_code=""))
     if (new.claimant and new.at > state.now_ms) or continues(state, new):
         return new
@@ -82,7 +83,7 @@ def in_done_queue(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
     # The request does not name the origin, so the fence has not checked it, and another shard may own its prefix.
     origin = old.origin if prefix_of(old.origin) == prefix_of(old.queue) else ""
     return new._replace(
-        queue=companion_queue(work_queue_of(old.queue, origin), FINISHED_SUFFIX),
+        queue=done_queue(work_queue_of(old.queue, origin)),
         at=now_ms + (OptionalFields(*old.optional).keep_ms or DEFAULT_KEEP_MS),
         claimant="",
         serial=0,
@@ -105,7 +106,7 @@ def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | Non
         if is_requeue and reason_code_of(task.shared.optional) == "needs_fork":
             advice = f"no step would run again. Instead, run: raftq fork {task.id}"
             return Refused("invalid", f"{task.id} cannot be requeued: {advice}")
-        if not task.has_ended() or gc_after_ms(queue) == 0:
+        if not task.has_ended() or is_done_queue(queue):
             continue
         if problem := _why_no_revival(state, OptionalFields(*task.shared.optional)):
             return Refused("invalid", f"the task {task.id} cannot be requeued: {problem}")

@@ -25,10 +25,10 @@ from collections.abc import Container
 from itertools import starmap
 from typing import Any, Final, TypeGuard
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.growth import END, ERRORS, NEW, Growth, PrefixGrowth, growth_of
 from raftq_cluster.core.outcomes import STORE_FULL, Outcome, Refused, store_full
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixCap, StoreLimit
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.settings import MAX_PATTERNS

@@ -5,10 +5,10 @@ release, resets the count, unless the change sets it, as a worker does when it w
 move, because the count says nothing about the workers of another queue.
 """
 
+from raftq.wire.names import dead_letter_queue
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import EXPIRED, first_line
 from raftq_cluster.core.handlers import modification
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, companion_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
@@ -31,11 +31,11 @@ def dead_letter_expired(state: State) -> None:
         for task in expired:
             state.update_settings(task.queue)
     for task in filter(is_last_lease, expired):
-        dead_letter_queue = companion_queue(task.queue.name, DEAD_LETTER_SUFFIX)
+        destination = dead_letter_queue(task.queue.name)
         change = op.Change(
             task.id,
             task.version,
-            dead_letter_queue,
+            destination,
             op.DELAY,
             ms=0,
             err=_reason(task),

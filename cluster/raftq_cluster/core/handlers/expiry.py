@@ -14,11 +14,11 @@ number of tasks. The others cannot be delivered meanwhile, because a queue with 
 from collections.abc import Sequence
 from typing import Any, Final
 
+from raftq.wire.names import done_queue
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import modification
-from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
@@ -59,7 +59,7 @@ def _expire(state: State, task: Task, reason: str) -> None:
     keep_ms, event = OptionalFields(*task.shared.optional).keep_ms, len(state.events)
     state.set_fields(task, cancelled=reason, reason_code="expired")
     if keep_ms:
-        finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
+        finished_queue = done_queue(task.queue.name)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
         modification.commit_change(state, change, claimant="")
     elif state.has_stream(task) and not task.has_ended():

@@ -6,9 +6,9 @@ is not stored under the idempotency key. So the client retries until the owner e
 
 from typing import Any
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import MISSING, Claimed, DocsClaimed, Outcome, Refused, Renewed
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import awaited_by, names_in, parts_of, pattern_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import record_key_of

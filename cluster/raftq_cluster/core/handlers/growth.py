@@ -11,11 +11,12 @@ from collections.abc import Container
 from itertools import starmap
 from typing import Any, Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import NEED_BYTES, OptionalFields, optional_bytes
 from raftq_cluster.core.handlers import job_links, mail, streams
 from raftq_cluster.core.log_records import ENTRY_BYTES
-from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES, charged_name
 from raftq_cluster.core.tables.job_links import LINK_BYTES

@@ -21,6 +21,7 @@ A changed task that gets links also needs a new insertion number; ``renumbering`
 from collections.abc import Container, Sequence
 from typing import Final, TypeAlias
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import NEEDS_RESULT, OptionalFields
@@ -28,7 +29,6 @@ from raftq_cluster.core.handlers import renumbering
 from raftq_cluster.core.handlers.cancellation import must_end
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of, unblock, unblocked_at_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, need_name
 from raftq_cluster.core.tables.queue import Task

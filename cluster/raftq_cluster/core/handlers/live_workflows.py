@@ -10,13 +10,13 @@ holder, may requeue it, and change its time, priority or error. Unless it uses `
 
 from collections.abc import Sequence
 
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import mail, modification
 from raftq_cluster.core.log_records import CANCEL, LogRecord
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_state import work_queue_of
 
 
 def is_live(state: State, task: Task) -> bool:

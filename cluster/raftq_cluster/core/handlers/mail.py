@@ -20,6 +20,7 @@ from hashlib import blake2b
 from itertools import starmap
 from typing import Final
 
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, is_suspended, reason_code_of, with_fields
 from raftq_cluster.core.log_records import MAIL_BYTES, SIGNAL, LogRecord
@@ -41,7 +42,6 @@ from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
-from raftq_cluster.core.tables.task_state import work_queue_of
 
 MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.journal.entries``
 _RECORD_BYTES: Final = 400  # likewise: counted for each record, which limits their number

@@ -22,6 +22,7 @@ from collections.abc import Container, Sequence
 from itertools import chain
 from typing import Final
 
+from raftq.wire.names import done_queue, is_sqs_queue, work_queue_of
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import (
@@ -62,7 +63,6 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
-from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue, is_sqs_queue
 from raftq_cluster.core.permissions import Grants
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
@@ -70,7 +70,6 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import shared_fields_of, work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
-from raftq_cluster.core.tables.task_state import work_queue_of
 
 _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
@@ -171,7 +170,7 @@ def _is_completed_with_stream(state: State, task: Task, claimant: str) -> bool:
 
 def end_with_stream(state: State, task: Task, claimant: str, result: bytes = b"") -> None:
     """Instead of deleting a task, keep it in its done queue for the readers of its stream, and free its key."""
-    queue = companion_queue(work_queue_of(task.queue.name), FINISHED_SUFFIX)
+    queue = done_queue(work_queue_of(task.queue.name))
     options = op.ChangeOptions(result=result)
     change = op.Change(
         task.id, task.version, queue, op.DELAY, STREAM_KEEP_MS, err="", options=options

@@ -17,13 +17,12 @@ from collections.abc import Callable, Iterator
 from itertools import starmap
 from typing import Final, NamedTuple
 
+from raftq.wire.names import is_done_queue, prefix_of, role_of, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, key_of, owes_outcome
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE, CLAIM, READ, Grants, allows
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.task_state import role_of, work_queue_of
 
 _TRUSTED: Final = (CHANGE, READ)
 
@@ -85,12 +84,12 @@ def _of_move(
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     if stays or (_is_return(row, destination) and not change.err):
         # The requeue of a job that has ended removes the outcome from its value.
-        may_be_rewritten = role_of(row.queue) == "done" and row.kind != WORKFLOW
+        may_be_rewritten = is_done_queue(row.queue) and row.kind != WORKFLOW
         is_rewritten = is_linked and change.value is not None and not may_be_rewritten
         if is_rewritten or (is_child and (change.err or role_of(destination) != "work")):
             yield CHANGE, row.queue
     else:
-        if is_linked or (row.kind and role_of(destination) == "done"):
+        if is_linked or (row.kind and is_done_queue(destination)):
             yield CHANGE, row.queue
         # The state machine cannot look for a header, because the value may be on disk.
         if has_logs or is_child or (change.value is None and _enters_app(row, destination, facts)):

@@ -11,15 +11,14 @@ after the parent has compensated for it. There are two exceptions, which wait fo
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.wire.names import gc_after_ms, role_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of, with_fields
 from raftq_cluster.core.handlers import cancellation
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_state import role_of
 
 _NO_ERROR: Final = "it was moved to the dead-letter queue"
 

@@ -24,10 +24,10 @@ from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from typing import Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import group_rates, queue_settings
 from raftq_cluster.core.outcomes import Done, Outcome, Refused
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader, namespaces_of, queues_of
 from raftq_cluster.core.snapshots.snapshot import SETTING, TOKEN_BUCKET, Record
 from raftq_cluster.core.state import MachineError, State

@@ -11,6 +11,7 @@ from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from typing import Any, Final
 
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers import (
     fencing,
@@ -41,7 +42,7 @@ from raftq_cluster.core.tables.failures import ErrorKey
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
-from raftq_cluster.core.tables.task_state import state_of, work_queue_of
+from raftq_cluster.core.tables.task_state import state_of
 
 MAX_SCANNED: Final = 5_000  # queues or errors that are scanned per batch (1 to 2 ms of work)
 MAX_ROWS: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)

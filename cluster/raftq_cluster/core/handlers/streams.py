@@ -9,15 +9,13 @@ A stream is never trimmed, so that a reader can resume anywhere. ``State.keep`` 
 
 from collections.abc import Container
 from itertools import starmap
-from typing import Final
 
+from raftq.wire.names import MAX_STREAM_BYTES
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.task_logs import caller_of, failed_part, is_holder
 from raftq_cluster.core.log_records import MAIL_BYTES, OUTPUT, RETRY, LogRecord
 from raftq_cluster.core.outcomes import CLAIMED, EMIT, MISSING, POSITION, FailedPart, Refused
 from raftq_cluster.core.state import State
-
-MAX_STREAM_BYTES: Final = 16 * 2**20
 
 
 def _count_of(emit: op.Emit) -> int:

@@ -27,6 +27,7 @@ from collections.abc import Sequence
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import is_done_queue
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
 from raftq_cluster.core.field_types import NEEDS_RESULT, WORKFLOW, OptionalFields, key_of
@@ -36,7 +37,6 @@ from raftq_cluster.core.handlers.modification import end_cancelled
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.queue import Task
 
 _CHANGED_AND_REPLACED: Final = Refused(
@@ -103,7 +103,7 @@ def _plan_insert(
 
 def _ended_by(operation: op.Modify) -> set[str]:
     """Return the ids of the tasks that a transaction deletes, or moves to a queue with ``gc=0``."""
-    moved = [change[0] for change in operation.changes if gc_after_ms(change[2] or "") == 0]
+    moved = [change[0] for change in operation.changes if is_done_queue(change[2] or "")]
     return {*moved, *[id_ for id_, _version, _ in operation.deletes]}
 
 

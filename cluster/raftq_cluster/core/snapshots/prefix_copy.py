@@ -11,10 +11,10 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Final
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.field_types import OptionalFields, key_of, needs_of
 from raftq_cluster.core.outcomes import Done, Refused, TaskRow
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import names_in
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.loader import RecordLoader

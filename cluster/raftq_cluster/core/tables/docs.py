@@ -11,14 +11,14 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import gc_after_ms, prefix_of
 from raftq_cluster.core.outcomes import DocRow, Refused, SetRow, store_full
-from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.queries import Docs, Namespaces
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.functions import Function, declared_queue, function_of
 from raftq_cluster.core.tables.gc_index import GcIndex
-from raftq_cluster.core.tables.gc_names import gc_after_ms
 
 # How long the lock of an empty set is kept after it was last written or held, so that a client can still refer to its
 # version. Like idempotency keys, it must outlast retries and a failover.

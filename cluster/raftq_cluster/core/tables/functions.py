@@ -8,9 +8,8 @@ what is missing or invalid has its default.
 import json
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import FUNCTIONS_SUFFIX, role_of
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, OptionalTuple, with_fields
-from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
-from raftq_cluster.core.tables.task_state import role_of
 
 _DAY_MS: Final = 86_400_000
 # The same as ``DEFAULT_HISTORY_MS``, ``MAX_HISTORY_MS`` and ``DurationMs`` in ``raftq.wire``.

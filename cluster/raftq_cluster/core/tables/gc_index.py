@@ -22,7 +22,7 @@ from collections.abc import Iterable, Iterator, MutableMapping
 from itertools import chain, islice
 from typing import Any, Final, TypeVar
 
-from raftq_cluster.core.tables.gc_names import MALFORMED
+from raftq.wire.names import MALFORMED
 
 MAX_SCANNED: Final = 10_000  # the items in a window (2 to 5 ms to examine them)
 _SHIFT: Final = 20  # a bucket covers 2**20 ms

@@ -7,7 +7,7 @@ served. ``handlers/prefix_moves`` describes the phases.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from raftq_cluster.core.patterns import prefix_of
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.tables.lease_grace import MAX_GRACE_MS
 
 OWNED: Final = "owned"

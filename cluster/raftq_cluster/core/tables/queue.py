@@ -15,12 +15,11 @@ from itertools import islice
 from sys import maxsize
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import Role, gc_after_ms, is_sqs_queue, role_of
 from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import OptionalFields, is_suspended, moved_at_of
-from raftq_cluster.core.outcomes import QueueStats, Role, TaskRow
-from raftq_cluster.core.patterns import is_sqs_queue
+from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.stored_value import Value
-from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import Group, GroupedReady
 from raftq_cluster.core.tables.overhead import Overhead
 from raftq_cluster.core.tables.prng import Prng
@@ -38,7 +37,7 @@ from raftq_cluster.core.tables.task_lists import (
     ReadyTasks,
     WaitingTasks,
 )
-from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of
+from raftq_cluster.core.tables.task_state import is_dead_lettered
 from raftq_cluster.core.tables.usage import Usage
 
 BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 ms

@@ -13,7 +13,7 @@ not follow from ``empty_at_us`` and the log time. Snapshots therefore store all 
 from collections.abc import Iterator
 from typing import Final
 
-from raftq_cluster.core.patterns import prefix_of
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsTable

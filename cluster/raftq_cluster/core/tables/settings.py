@@ -9,13 +9,12 @@ more specific than a short one.
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import MAX_LEASE_MS, prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import Count, Order, Positive, Rate
-from raftq_cluster.core.patterns import prefix_of
 
 MAX_PATTERNS: Final = 1_000  # patterns with settings; limited because a listing returns them all
 LEASE_MS_DEFAULT: Final = 60_000  # for claims that name no lease; TaskQ itself gives 60 to 90 s
-MAX_LEASE_MS: Final = 7 * 86_400_000  # the default for ``max_lease_ms``; settings cannot exceed it
 MIN_LEASE_MS: Final = 1  # the default for ``min_lease_ms``
 # The default minimum for EntroQ's claims, so that a renewal can arrive in time.
 MIN_ENTROQ_LEASE_MS: Final = 1_000

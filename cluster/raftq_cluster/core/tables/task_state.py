@@ -1,40 +1,14 @@
-"""Define the role of a queue and the state of a task, once for the state machine, all protocols and all clients.
+"""Define the state of a task, once for the state machine, all protocols and all clients."""
 
-Roles follow from names, because EntroQ's clients address these queues directly. For the work queue ``/shop/mail``:
+from typing import Literal, TypeAlias
 
-- ``/shop/mail/err`` is its dead-letter queue.
-- ``/shop/mail/done/gc=0`` is its done queue. A task in any queue with ``gc=0`` has ended, and is only kept.
-- ``/shop/schedules`` has the schedules of its app.
-"""
-
-from typing import Final, Literal, TypeAlias
-
+from raftq.wire.names import FAILURE_CODES, Role, role_of, work_queue_of
 from raftq_cluster.core.field_types import OptionalFields, is_suspended
-from raftq_cluster.core.outcomes import Role, TaskRow
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, SCHEDULES_SUFFIX
-from raftq_cluster.core.tables.gc_names import gc_after_ms
+from raftq_cluster.core.outcomes import TaskRow
 
 JobState: TypeAlias = Literal[
     "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "finished", "cancelled"
 ]  # fmt: skip
-# A failed child of a workflow ends like a cancelled task, with one of these reason codes.
-_FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")
-
-
-def role_of(queue: str) -> Role:
-    """Return what a queue is for. ``Queue.role`` has the result."""
-    if gc_after_ms(queue) == 0:
-        return "done"
-    if queue.endswith(DEAD_LETTER_SUFFIX):
-        return "dead_letter"
-    return "schedules" if queue.endswith(SCHEDULES_SUFFIX) else "work"
-
-
-def work_queue_of(queue: str, origin: str = "") -> str:
-    """Return the queue from which workers claim a task, given its current queue and its ``origin``."""
-    while not origin and queue.endswith((FINISHED_SUFFIX, DEAD_LETTER_SUFFIX)):
-        queue = queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
-    return origin or queue
 
 
 def is_worker_queue(queue: str) -> bool:
@@ -54,15 +28,19 @@ def is_dead_lettered(role: Role, origin: str) -> bool:
     return role == "dead_letter" or (origin != "" and role != "done")
 
 
+def has_holder(task: TaskRow) -> bool:
+    """Return whether a task has a lease, which may have expired. At version 0, its claimant has only inserted it."""
+    return task.claimant != "" and task.version > 0
+
+
 def state_of(row: TaskRow, now_ms: int) -> JobState:
     """Return the state of a task, job or workflow at a log time. A cancelled one may still be held."""
     if row.optional:
         fields = OptionalFields(*row.optional)
         if fields.cancelled:
-            return "failed" if fields.reason_code in _FAILURE_CODES else "cancelled"
+            return "failed" if fields.reason_code in FAILURE_CODES else "cancelled"
     is_due = row.at <= max(now_ms, row.modified)  # the row may come from a node that is ahead
-    # At version 0, the claimant has only inserted it.
-    if row.claimant and row.version and not is_due:
+    if has_holder(row) and not is_due:
         return "running"
     role = role_of(row.queue)
     if role == "done":

@@ -10,10 +10,10 @@ from heapq import merge
 from operator import attrgetter
 from typing import Any, Final
 
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core.tables.overhead import SECTION_BYTES, WORKFLOW_BYTES, Overhead
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.sorted_list import SortedList
-from raftq_cluster.core.tables.task_state import work_queue_of
 
 AWAITS_SIGNAL: Final = "awaits_signal"
 # The field of ``raftq.wire.journal.entries.Waits``. A status can have these bytes elsewhere, so a reader must decode it.

@@ -9,9 +9,9 @@ An invalid message raises a ``Refusal``. A feature that raftq does not have rais
 
 from typing import Final
 
+from raftq.wire.names import MAX_LEASE_MS
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.tables.settings import MAX_LEASE_MS
 from raftq_cluster.dialects.entroq.protojson import Message
 from raftq_cluster.service.names import (
     check_claimant,

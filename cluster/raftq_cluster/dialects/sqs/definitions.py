@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from raftq.wire.queues import SQS_PREFIX
+from raftq.wire.names import SQS_PREFIX
 from raftq_cluster.dialects.sqs.errors import SqsError, invalid, missing, quoted
 from raftq_cluster.dialects.sqs.message_format import INVALID_CHARACTER
 from raftq_cluster.service.names import check_queue

@@ -26,6 +26,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from raftq.wire.names import queues_of, work_queue_of
 from raftq_cluster.auth.policy_agent import PolicyAgent, Requirement
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, TaskPage, WorkerStatus
@@ -37,7 +38,6 @@ from raftq_cluster.core.handlers.authorization import required_permissions
 from raftq_cluster.core.handlers.move_permissions import Facts, further_permissions
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused, TaskRow
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.permissions import (
     ADMIN,
     CHANGE,
@@ -50,7 +50,6 @@ from raftq_cluster.core.permissions import (
     allows_signal,
     covers,
 )
-from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.access.worker_data import protected_queues
@@ -394,8 +393,7 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
         case queries.Tasks(queue="") | queries.Logs():
             yield from (Requirement(READ, queue) for queue in queues.values())
         case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
-            for suffix in ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX):
-                yield Requirement(READ, query.queue + suffix)
+            yield from (Requirement(READ, queue) for queue in queues_of(query.queue))
         case queries.Tasks() | queries.GroupUse() | queries.QueueSettings() | queries.Statuses():
             yield Requirement(READ, query.queue)
         case queries.Docs():

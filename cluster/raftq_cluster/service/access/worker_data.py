@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 from msgspec import Raw
 
+from raftq.wire.job_header import HEADER
+from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.permissions import CHANGE, Grants, allows
 from raftq_cluster.core.tables.task_state import is_worker_queue
 
@@ -57,7 +58,7 @@ def _has_fields(value: bytes, encoding: int) -> bool:
     if encoding != op.JSON or (b'"#"' not in value and b'"\\u0023"' not in value):
         return False
     try:
-        header = _decode_object(value).get("#")
+        header = _decode_object(value).get(HEADER)
         return header is not None and not WORKER_FIELDS.isdisjoint(_decode_object(header))
     except msgspec.ValidationError:  # the value or its header is not an object
         return False

@@ -21,6 +21,7 @@ from msgspec.json import decode
 from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange, SharedTrait
 from raftq.wire.events import Event, Kind
 from raftq.wire.history import SearchRequest
+from raftq.wire.job_header import HEADER
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches
@@ -45,8 +46,6 @@ MIN_SHARED: Final = 0.5  # a trait is reported only if this fraction of failed t
 # nothing.
 MIN_EXCESS: Final = 0.2
 MAX_P_VALUE: Final = 0.01  # the significance level (p-value) that a trait must reach
-
-_HEADER: Final = "#"  # the field of a job's value that holds metadata instead of an argument
 
 
 class Trait(NamedTuple):
@@ -137,7 +136,7 @@ def _traits(group: str, json_value: bytes) -> Iterator[Trait]:
     if not isinstance(value, dict):
         return
     for name, field_value in islice(value.items(), MAX_FIELDS):
-        if name == _HEADER or isinstance(field_value, dict | list):
+        if name == HEADER or isinstance(field_value, dict | list):
             continue
         text = field_value if isinstance(field_value, str) else json.dumps(field_value)
         if len(text) <= MAX_TEXT:

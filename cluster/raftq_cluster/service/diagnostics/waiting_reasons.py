@@ -22,11 +22,12 @@ from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
 from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal.forks import fork_command
+from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.field_types import WORKFLOW, is_started, is_suspended, reason_code_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
-from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of, state_of
+from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.workflow_problems import CODE_MISMATCH_ADVICE
 from raftq_cluster.service.protocol.responses import task_document
@@ -47,7 +48,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
     if task.after and not _is_dead_lettered(task):
         return await _dependency_reason(service, task)
-    if _has_ended(task, now_ms):
+    if _is_only_kept(task, now_ms):
         return Reason(code="ended", text="it has ended, and its result is retained", until=task.at)
     if task.at > now_ms and state_of(task, now_ms) != "failed":
         reason = _not_due_reason(task, format_duration(task.at - now_ms))
@@ -120,7 +121,7 @@ def _retry_command(task: TaskRow) -> str:
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
-    if _has_holder(task):
+    if has_holder(task):
         return Reason(code="running", text=f"it is claimed by {task.claimant}")
     if _has_error(task):
         return Reason(
@@ -137,14 +138,9 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
     return Reason(code="delayed", text=f"it is due in {due_in}{why}", until=task.at)
 
 
-def _has_holder(task: TaskRow) -> bool:
-    """Return whether a task has a lease, which may have expired. At version 0, its claimant has only inserted it."""
-    return task.claimant != "" and task.version > 0
-
-
-def _has_ended(task: TaskRow, now_ms: int) -> bool:
+def _is_only_kept(task: TaskRow, now_ms: int) -> bool:
     """Return whether a task is in a queue with ``gc=0``, such as "QUEUE/done/gc=0", and no worker holds it."""
-    return role_of(task.queue) == "done" and not (_has_holder(task) and task.at > now_ms)
+    return is_done_queue(task.queue) and not (has_holder(task) and task.at > now_ms)
 
 
 def _is_dead_lettered(task: TaskRow) -> bool:

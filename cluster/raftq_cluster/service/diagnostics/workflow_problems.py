@@ -15,12 +15,13 @@ from msgspec import MsgspecError, Struct, field, json
 
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
+from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import StuckReason
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import DeadChildren, Failures, Statuses, Tasks
-from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.error_groups import long_line
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
@@ -41,7 +42,7 @@ class _JobHeader(Struct):
 
 
 class _JobValue(Struct):
-    header: _JobHeader = field(name="#", default_factory=_JobHeader)
+    header: _JobHeader = field(name=HEADER, default_factory=_JobHeader)
 
 
 class _Stuck(NamedTuple):

@@ -19,7 +19,7 @@ from math import ceil
 from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Percentiles, QueueDurations
-from raftq_cluster.core.patterns import prefix_of
+from raftq.wire.names import prefix_of
 from raftq_cluster.observability.time_histogram import TimeHistogram
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally
 from raftq_cluster.service.quotas.fair_lru import FairLru

@@ -21,8 +21,8 @@ from heapq import nlargest
 from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Counts
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.service.events.durations import Durations, sum_of_arrays
 from raftq_cluster.service.events.failure_runs import FailureRun
 from raftq_cluster.service.events.releases import Period, update_periods

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import msgpack
 
+from raftq.wire.names import prefix_of
 from raftq_cluster.core.events import Event, Raw
-from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import READ, Grants, overlaps
 
 WINDOW_BYTES: Final = 16 * 2**20

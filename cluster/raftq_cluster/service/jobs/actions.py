@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.formats import Format
+from raftq.wire.names import is_done_queue
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.task_logs import LogsRequest
 from raftq.wire.workflows import WorkflowsRequest
@@ -420,7 +421,7 @@ class _Requeue(_Action):
                     return rules.refused(
                         task.id, workflow.requeue_refusal, needs_fork=not task.after_needs
                     )
-        if rules.has_ended(task):
+        if is_done_queue(task.queue):
             with_value = await self._read("tasks", wire.TasksRequest(id=[task.id]))
             # If it has changed meanwhile, the old version makes the modification fail.
             task = replace(task, value=next((it.value for it in with_value.tasks), UNSET))

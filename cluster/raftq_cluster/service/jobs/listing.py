@@ -13,11 +13,11 @@ from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.diagnosis import FailuresRequest
 from raftq.wire.formats import Format
+from raftq.wire.names import queues_of
 from raftq.wire.queues import Queue, QueuesRequest
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol.long_replies import convert_rows
@@ -73,11 +73,6 @@ def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
     """Return whether a task has the group and the error that a filter asks for, if it does."""
     has_group = selection.group in ("", task.group)
     return has_group and selection.err in task.err and selection.error in ("", task.error)
-
-
-def _queues_of(function: str) -> list[str]:
-    suffixes = (DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)
-    return [function, *[companion_queue(function, suffix) for suffix in suffixes]]
 
 
 class Listing:
@@ -173,7 +168,7 @@ class Listing:
             check_queue(name, "queue")
             if not await self._client.allows(permissions.READ, name):
                 raise refusal_of(forbidden(permissions.READ, name))
-            return list((await self._ask("queues", QueuesRequest(exact=_queues_of(name)))).queues)
+            return list((await self._ask("queues", QueuesRequest(exact=queues_of(name)))).queues)
         prefix = path.rstrip("/") or path
         request = QueuesRequest(prefix=[prefix] if prefix else [], limit=MAX_QUEUES)
         queues: list[Queue] = (await self._ask("queues", request)).queues
@@ -225,7 +220,7 @@ async def job_counts(
     """Return the counts of each function's queues as one item."""
     request = QueuesRequest(
         prefix=document.prefix,
-        exact=[name for function in document.exact for name in _queues_of(function)],
+        exact=[name for function in document.exact for name in queues_of(function)],
         sort=document.sort,
         limit=document.limit,
         consistency=document.consistency,

@@ -12,8 +12,7 @@ from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.command_line import command_line
 from raftq.wire.journal.entries import failed_child_refusal
-from raftq.wire.queues import SQS_PREFIX
-from raftq_cluster.core.tables.task_state import role_of, work_queue_of
+from raftq.wire.names import SQS_PREFIX, is_done_queue, work_queue_of
 from raftq_cluster.service.protocol.jobs import without_outcome
 
 _IMPOSSIBLE_VERSION: Final = 2**31 - 1
@@ -54,11 +53,6 @@ def function_of(task: wire.Task) -> str:
     return work_queue_of(task.queue, task.origin)
 
 
-def has_ended(task: wire.Task) -> bool:
-    """Return whether a task is only kept for its outcome. A dead-lettered one has not ended."""
-    return role_of(task.queue) == "done"
-
-
 def _acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
     """Return an empty modification that may change a task even if it is held, and never counts as its holder's."""
     if not task.claimant:
@@ -71,7 +65,7 @@ def _acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
 
 def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
     """Return the plan to cancel a task."""
-    if has_ended(task) or task.cancelled:
+    if is_done_queue(task.queue) or task.cancelled:
         return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
     modification = _acting_on(task, request.claimant)
     # The worker of a plain task stops only when the task is gone. But until a worker has declared its function, a job
@@ -105,7 +99,7 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
     if task.kind == "workflow" and queue != own:
         cancel = command_line("raftq cancel", task.id)
         return refused(task.id, f"{task.id} is a workflow, and cannot move. To end it: {cancel}")
-    if task.cancelled and not has_ended(task):
+    if task.cancelled and not is_done_queue(task.queue):
         return refused(
             task.id, f"the job {task.id} cannot be requeued: its function has not ended yet"
         )
@@ -130,7 +124,7 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         attempt=0,
         err="",
         reset_claims=queue.startswith(SQS_PREFIX),
-        value=without_outcome(task.value or b"") if has_ended(task) else UNSET,
+        value=without_outcome(task.value or b"") if is_done_queue(task.queue) else UNSET,
     )
     modification = wire.ModifyRequest(claimant=request.claimant, changes=[change])
     return Plan(api.ActionResult(id=task.id, outcome="requeued"), modification)

@@ -14,10 +14,11 @@ from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.formats import Format
 from raftq.wire.history import Record, SearchRequest
+from raftq.wire.job_header import HEADER
+from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
-from raftq_cluster.core.tables.task_state import role_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.jobs import rules
 from raftq_cluster.service.jobs.listing import Call
@@ -27,7 +28,6 @@ from raftq_cluster.service.protocol.jobs import fields_of
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.refusals import Refusal
 
-_HEADER: Final = "#"
 _HAS_JOBS: Final = "its arguments include other jobs"
 
 
@@ -72,7 +72,7 @@ async def _modification(call: Call, client: ServiceApi, id_: str) -> wire.Modify
             if (await ask("tasks", last)).tasks:
                 raise Refusal("invalid", f"the last run, {schedule.last_job}, has not ended")
         return _run_of(task, schedule, client.new_id())
-    if task is not None and rules.has_ended(task):
+    if task is not None and is_done_queue(task.queue):
         insert = await compute(client, len(task.value or b""), lambda: _like_task(task))
         return wire.ModifyRequest(inserts=[insert])
     for record in (await ask("search_history", SearchRequest(id=id_, limit=1))).records:
@@ -99,13 +99,13 @@ def _like(source: wire.Task | Record, queue: str) -> wire.Insert:
 
 def _like_task(task: wire.Task) -> wire.Insert:
     insert = _like(task, rules.function_of(task))
-    if role_of(insert.queue) == "done":
+    if is_done_queue(insert.queue):
         raise _cannot_run(task.id, f"{task.queue} belongs to no function")
     arguments = fields_of(task.value or b"")
-    if header := fields_of(arguments.pop(_HEADER, b"")):
+    if header := fields_of(arguments.pop(HEADER, b"")):
         if "jobs" in header:
             raise _cannot_run(task.id, _HAS_JOBS)
-        zones = {_HEADER: {"zones": header["zones"]}} if "zones" in header else {}
+        zones = {HEADER: {"zones": header["zones"]}} if "zones" in header else {}
         insert.value = Raw(json.encode(arguments | zones))
     if task.key and not task.replaced:
         insert.key, insert.if_key_exists = task.key, "replace"

@@ -12,12 +12,11 @@ from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_from_json, value_to_json
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
-from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq.wire.job_header import HEADER
+from raftq.wire.names import dead_letter_queue, done_queue, work_queue_of
 from raftq_cluster.service.refusals import Refusal
 
 ENDED_STATES: Final = ("failed", "finished", "cancelled")
-_HEADER: Final = "#"
 _OUTCOME_FIELDS: Final = (
     "result",
     "result_zones",
@@ -53,12 +52,12 @@ def _change_of(completion: wire.JobCompletion, path: str, fmt: Format) -> wire.C
     except MalformedError as error:
         raise Refusal("invalid", str(error), field=path) from None
     if completion.error:
-        queue = companion_queue(completion.queue, DEAD_LETTER_SUFFIX)
+        queue = dead_letter_queue(completion.queue)
         return replace(change, queue=queue, delay_ms=0, err=completion.error)
     if "result" in header:  # only the state machine knows whether a parent needs it
         change.result = value_from_json(json.encode({"value": header["result"]}), fmt)
-    value = value_from_json(json.encode({**arguments, _HEADER: header}), fmt)
-    queue = companion_queue(completion.queue, FINISHED_SUFFIX)
+    value = value_from_json(json.encode({**arguments, HEADER: header}), fmt)
+    queue = done_queue(completion.queue)
     return replace(change, queue=queue, delay_ms=completion.keep_ms, value=value, err="")
 
 
@@ -89,13 +88,13 @@ def without_outcome(value: bytes) -> Raw | UnsetType:
     kept = {name: field for name, field in header.items() if name not in _OUTCOME_FIELDS}
     if len(kept) == len(header):
         return UNSET
-    return Raw(json.encode({**arguments, _HEADER: kept} if kept else arguments))
+    return Raw(json.encode({**arguments, HEADER: kept} if kept else arguments))
 
 
 def _split(value: bytes) -> tuple[dict[str, Raw], dict[str, Raw]]:
     """Return the arguments and the header in the JSON value of a job."""
     arguments = fields_of(value)
-    return arguments, fields_of(bytes(arguments.pop(_HEADER, b"")))
+    return arguments, fields_of(bytes(arguments.pop(HEADER, b"")))
 
 
 def fields_of(text: bytes | Raw) -> dict[str, Raw]:

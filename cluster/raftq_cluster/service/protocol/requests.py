@@ -20,10 +20,10 @@ from msgspec import UNSET, Raw, UnsetType, json, msgpack
 from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_to_json
+from raftq.wire.names import is_sqs_queue
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields, OptionalTuple
-from raftq_cluster.core.patterns import is_sqs_queue
 from raftq_cluster.core.request_header import HeaderTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.service.limits import Limits

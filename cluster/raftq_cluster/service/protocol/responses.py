@@ -8,6 +8,7 @@ from msgspec import UNSET, Raw, UnsetType, convert, json
 from raftq.wire import diagnosis, docs, membership, task_logs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, value_from_json
+from raftq.wire.names import role_of, work_queue_of
 from raftq.wire.queue_settings import ConfigureReply, Settings
 from raftq.wire.queues import Queue
 from raftq.wire.verification import MemberDigest, VerifyReply
@@ -36,7 +37,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.core.tables.task_state import role_of, state_of, work_queue_of
+from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import convert_values
 from raftq_cluster.service.refusals import refusal_of

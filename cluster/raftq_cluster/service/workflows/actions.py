@@ -21,16 +21,16 @@ from raftq.wire import documents as wire
 from raftq.wire import workflows as api
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
+from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_JOURNAL_BYTES, Waits, valid_entries
+from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Modified, Outcome
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.queries import Statuses
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
-from raftq_cluster.core.tables.task_state import role_of, work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
@@ -143,7 +143,7 @@ class Store:
     async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
         """Modify only within a task's function. Since it was read, the task may have moved, or another have taken its id."""
         function = work_queue_of(task.queue)
-        queues = task.queue, function, function + DEAD_LETTER_SUFFIX, function + FINISHED_SUFFIX
+        queues = task.queue, *queues_of(function)
         writer = self.client.with_permissions(permissions.ALL & ~permissions.ADMIN, *queues)
         self.index, _ = await self._call(writer, "modify", document)
 
@@ -221,7 +221,7 @@ def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
 def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format) -> Operation:
     """Build the insert that starts a workflow. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
     _check_function(document.workflow)
-    if "#" in document.arguments:
+    if HEADER in document.arguments:
         raise Refusal("invalid", "# is not the name of an argument", field="arguments")
     value = _json(document.arguments, "arguments")
     check_payload(bytes(value), "arguments")

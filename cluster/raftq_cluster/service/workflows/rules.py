@@ -14,6 +14,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import Format, value_from_json
 from raftq.wire.history import Record
+from raftq.wire.job_header import HEADER
 from raftq.wire.journal import forks, signals
 from raftq.wire.journal.entries import (
     FORK_OF,
@@ -24,18 +25,16 @@ from raftq.wire.journal.entries import (
     readable,
     run_of,
 )
+from raftq.wire.names import done_queue, is_done_queue, work_queue_of
 from raftq.wire.task_logs import LogPage
 from raftq.wire.workflows import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
-from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
-from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.jobs import ENDED_STATES, fields_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.status import ended_text, status_text
 
-_HEADER: Final = "#"
 # Of a workflow, a step, a signal and a status.
 _JSON_FIELDS: Final = ("arguments", "progress", "result", "types", "value")
 _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
@@ -46,9 +45,9 @@ _decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
 T = TypeVar("T")
 
 
-def has_ended(task: wire.Task) -> bool:
-    """Return whether a workflow has finished or was cancelled. One that has failed can still be requeued."""
-    return task.queue.endswith(FINISHED_SUFFIX) or bool(task.cancelled)
+def is_decided(task: wire.Task) -> bool:
+    """Return whether a workflow has ended, or is cancelled and about to. A dead letter can still be requeued."""
+    return is_done_queue(task.queue) or bool(task.cancelled)
 
 
 class _Header(Struct):
@@ -61,7 +60,7 @@ class _Header(Struct):
 
 
 class _Value(Struct):
-    header: _Header = field(name=_HEADER, default_factory=_Header)
+    header: _Header = field(name=HEADER, default_factory=_Header)
 
 
 def _decoded(text: bytes | Raw, type_: type[T]) -> T | None:
@@ -77,13 +76,13 @@ def _known_header(task: wire.Task) -> _Header:
 
 def header_of(task: wire.Task) -> dict[str, Any]:
     """Return the fields of the header in a task's value, undecoded."""
-    return fields_of(fields_of(task.value or b"").get(_HEADER, b""))
+    return fields_of(fields_of(task.value or b"").get(HEADER, b""))
 
 
 def _arguments_in(value: bytes | Raw) -> Any:
     """Return the arguments in a task's value as ``Raw``. One that cannot be decoded does not affect the others."""
     fields = fields_of(value).items()
-    return Raw(json.encode({name: readable(it) for name, it in fields if name != _HEADER}))
+    return Raw(json.encode({name: readable(it) for name, it in fields if name != HEADER}))
 
 
 def _shown(value: bytes | Raw) -> Raw | None:
@@ -146,7 +145,7 @@ def fork_refusal(task: wire.Task) -> str:
 
 def fork_step(old: wire.Task, entries: Sequence[Entry], step: int, now_ms: int) -> int:
     """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
-    is_finished = has_ended(old) and not old.cancelled
+    is_finished = is_decided(old) and not old.cancelled
     if not requeue_refusal(old):
         _refuse_to_bypass_requeue(old, entries, step)
     if not (step or is_finished) and (default := forks.default_step(entries)):
@@ -227,17 +226,17 @@ def succession(
     retire = wire.Change(
         id=old.id,
         version=old.version,
-        queue=function + FINISHED_SUFFIX,
+        queue=done_queue(function),
         value=_with_header(old, header | {SUCCESSOR: id_}),
         force=True,
     )
     appends = _appends(id_, journal, 0, limits)
     is_complete = len(appends) == len(journal)
-    is_kept = old.queue.endswith(FINISHED_SUFFIX)
+    is_kept = is_done_queue(old.queue)
     expires_ms = old.at if is_kept else now_ms + (old.keep_ms or DAY_MS)
     # Whatever ``keep`` says, a retry of the request needs the original, and an incomplete fork its journal.
     retire.at = max(expires_ms, now_ms + (WINDOW_MS if is_complete else DAY_MS))
-    if not has_ended(old):
+    if not is_decided(old):
         retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
     kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
     insert = wire.Insert(
@@ -303,14 +302,14 @@ def _with_header(task: wire.Task, header: dict[str, Any]) -> Raw:
         arguments = _decode_raw_object(task.value or b"")
     except MsgspecError:
         raise Refusal("invalid", f"the value of {task.id} is not an object") from None
-    return Raw(json.encode({**arguments, _HEADER: header}))
+    return Raw(json.encode({**arguments, HEADER: header}))
 
 
 def requeue_refusal(task: wire.Task) -> str:
     """Return why a workflow that has ended or failed cannot be requeued, and what to run instead; or ""."""
     if successor := successor_of(task):
         return forks.fork_advice(task.id, _forked_as(successor), successor)
-    if not has_ended(task):
+    if not is_decided(task):
         origin = fork_of(task)
         why = "no step would run again" if origin is None else "its journal is incomplete"
         needs_fork = task.reason_code == "needs_fork"

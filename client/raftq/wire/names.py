@@ -1,14 +1,39 @@
-"""Parse the ``gc`` parameter in names of queues and namespaces: the time from which their contents can be deleted.
+"""What the name of a queue means, and the other constants on which clients and the state machine must agree.
+
+The state machine imports this module and no other of the client. So it uses only the standard library, and **a change
+here changes the state machine's rules** (``raftq_cluster.core.rules``).
+
+Roles follow from names, because EntroQ's clients address these queues directly. For the work queue ``/shop/mail``:
+
+- ``/shop/mail/err`` is its dead-letter queue.
+- ``/shop/mail/done/gc=0`` is its done queue. A task in any queue with ``gc=0`` has *ended*, and is only kept.
+- ``/shop/schedules`` has the schedules of its app.
 
 A component of a path can have parameters: ``/sess=a;gc=1700000000/``. A backslash is dropped, and makes the next
 character plain text, also a slash or a semicolon. A name without the literal text ``gc=`` has no ``gc`` parameter.
 
+``gc`` is the time from which the contents of a queue or namespace can be deleted.
 If there are several ``gc`` parameters, the last one counts. Its value is empty (delete at once), a number of seconds
 since the epoch, or an RFC 3339 time with a zone. The syntax is that of EntroQ 1.12.
 """
 
 import re
-from typing import Final
+from typing import Final, Literal, TypeAlias
+
+Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
+
+_DEAD_LETTER_SUFFIX: Final = "/err"
+_DONE_SUFFIX: Final = "/done/gc=0"
+SCHEDULES_SUFFIX: Final = "/schedules"
+FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records
+SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
+
+MAX_QUEUE_BYTES: Final = 256  # of a queue's name in UTF-8
+MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(_DONE_SUFFIX)
+MAX_STREAM_BYTES: Final = 16 * 2**20
+MAX_LEASE_MS: Final = 7 * 86_400_000
+# A failed child of a workflow ends like a cancelled task, with one of these reason codes.
+FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")
 
 MALFORMED: Final = 1 << 80  # the time of an invalid value; later than any real time, so never due
 _MAX_SECONDS: Final = 2**63 - 1
@@ -17,6 +42,57 @@ _TIME: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))", re.ASCII
 )
 _EPOCH_DAY: Final = 719_162  # days between the first of January of the years 1 and 1970
+
+
+def role_of(queue: str) -> Role:
+    """Return what a queue is for. ``Queue.role`` has the result."""
+    if gc_after_ms(queue) == 0:
+        return "done"
+    if queue.endswith(_DEAD_LETTER_SUFFIX):
+        return "dead_letter"
+    return "schedules" if queue.endswith(SCHEDULES_SUFFIX) else "work"
+
+
+def work_queue_of(queue: str, origin: str = "") -> str:
+    """Return the queue from which workers claim a task, given its current queue and its ``origin``."""
+    while not origin and queue.endswith((_DONE_SUFFIX, _DEAD_LETTER_SUFFIX)):
+        queue = queue.removesuffix(_DONE_SUFFIX).removesuffix(_DEAD_LETTER_SUFFIX)
+    return origin or queue
+
+
+def dead_letter_queue(queue: str) -> str:
+    """Return the name of a work queue's dead-letter queue."""
+    return companion_queue(queue, _DEAD_LETTER_SUFFIX)
+
+
+def done_queue(queue: str) -> str:
+    """Return the name of a work queue's done queue."""
+    return companion_queue(queue, _DONE_SUFFIX)
+
+
+def companion_queue(queue: str, suffix: str) -> str:
+    """Return a name with a suffix. A name that would be too long is truncated first."""
+    return queue.encode()[: MAX_QUEUE_BYTES - len(suffix)].decode(errors="ignore") + suffix
+
+
+def is_done_queue(queue: str) -> bool:
+    """Return whether the tasks of a queue have ended. Those of a dead-letter queue have not: they can be requeued."""
+    return gc_after_ms(queue) == 0
+
+
+def queues_of(queue: str) -> list[str]:
+    """Return a function's queue, its dead-letter queue and its done queue."""
+    return [queue, dead_letter_queue(queue), done_queue(queue)]
+
+
+def is_sqs_queue(name: str) -> bool:
+    """Return whether a name has the form ``/sqs/NAME``. Only such queues obey the setting ``retention_ms``."""
+    return name.startswith(SQS_PREFIX) and "/" not in name[len(SQS_PREFIX) :]
+
+
+def prefix_of(name: str) -> str:
+    """Return the first segment of a queue, namespace or pattern: ``mail`` for ``/mail/out`` and for ``mail``."""
+    return name.lstrip("/").partition("/")[0]
 
 
 def gc_after_ms(name: str) -> int | None:
