@@ -66,7 +66,6 @@ class Facts(NamedTuple):
     """What the rules ask of a module. Its syntax tree is not kept: the collector would look through all of them for ever."""
 
     says_what_it_is: bool
-    imports: frozenset[str]  # modules, at its head or late
     functions: tuple[tuple[int, str, int], ...]  # line, name, lines without the docstring
     sleeps: tuple[int, ...]  # lines of unit tests that wait for time to pass
     untaken: tuple[str, ...]  # arguments that a class documents, and its constructor does not take
@@ -76,14 +75,9 @@ class Facts(NamedTuple):
 def facts(path: Path) -> Facts:
     text = (ROOT / path).read_text(encoding="utf-8")
     module = ast.parse(text)
-    imports: set[str] = set()
     functions, untaken = [], list[str]()
     for node in statements(module):
-        if isinstance(node, ast.Import):
-            imports |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            imports.add(node.module)
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             functions.append((node.lineno, node.name, body_lines(node)))
         elif isinstance(node, ast.ClassDef):
             untaken += untaken_arguments(node)
@@ -91,7 +85,7 @@ def facts(path: Path) -> Facts:
     nodes = ast.walk(module) if is_unit_test and ".sleep(" in text else ()
     sleeps = tuple(node.lineno for node in nodes if isinstance(node, ast.Call) and is_sleep(node))
     says = ast.get_docstring(module) is not None
-    return Facts(says, frozenset(imports), tuple(functions), sleeps, tuple(untaken))
+    return Facts(says, tuple(functions), sleeps, tuple(untaken))
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:

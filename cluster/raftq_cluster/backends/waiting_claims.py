@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from raftq_cluster.core.operations import Claim, Operation, inserts_and_changes
+from raftq_cluster.core.positions import CLAIM_LIMIT, CLAIM_QUEUES, INSERT_MS, INSERT_QUEUE
 from raftq_cluster.core.tables.queue import Queue
 
 ClaimKey: TypeAlias = tuple[int, int]
@@ -26,7 +27,7 @@ class WaitingClaims:
     def add(self, key: ClaimKey, claim: Claim) -> None:
         """Register a claim under each of its queues."""
         self.claims[key] = claim
-        for name in claim[3]:  # Claim.queues
+        for name in claim[CLAIM_QUEUES]:
             self._by_queue.setdefault(name, {})[key] = claim
 
     def remove(self, key: ClaimKey) -> None:
@@ -34,7 +35,7 @@ class WaitingClaims:
         claim = self.claims.pop(key, None)
         if claim is None:
             return
-        for name in dict.fromkeys(claim[3]):  # Claim.queues, which can repeat a name
+        for name in dict.fromkeys(claim[CLAIM_QUEUES]):  # a name can be repeated
             waiting = self._by_queue[name]
             del waiting[key]
             if not waiting:
@@ -61,7 +62,7 @@ class WaitingClaims:
                 key, claim = next(iter(self._by_queue[name].items()))
                 self.remove(key)
                 taken.append((key, claim))
-                unclaimed -= claim[5]  # Claim.limit
+                unclaimed -= claim[CLAIM_LIMIT]
         return taken
 
 
@@ -70,7 +71,7 @@ def _count_ready_inserts(operations: Iterable[Operation]) -> dict[str, int]:
     counts: dict[str, int] = {}
     for operation in operations:
         for insert in inserts_and_changes(operation)[0]:
-            if not insert[3]:  # Insert.ms
-                name = insert[0]  # Insert.queue
+            if not insert[INSERT_MS]:
+                name = insert[INSERT_QUEUE]
                 counts[name] = counts.get(name, 0) + 1
     return counts

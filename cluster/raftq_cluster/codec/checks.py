@@ -40,6 +40,7 @@ from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import RATE_MARKER, Bounds
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.positions import IMPORT_RECORDS, KIND
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import EXPORTED
 from raftq_cluster.core.stored_value import Value
@@ -163,12 +164,12 @@ def check_segment(operations: Sequence[Any]) -> None:
     except msgspec.ValidationError as error:
         raise CodecError(f"malformed operations: {error}") from None
     for operation in operations:
-        if operation[0] == op.IMPORT:
+        if operation[KIND] == op.IMPORT:
             # ``Machine`` tests only at the start of a segment whether an import is in progress.
             if len(operations) > 1:
                 raise CodecError("an import step must be alone in its segment")
-            check_export(operation[4])  # Import.records
-        elif operation[0] == op.MOVE_PREFIX:
+            check_export(operation[IMPORT_RECORDS])
+        elif operation[KIND] == op.MOVE_PREFIX:
             check_export(op.MovePrefix(*operation).records)
 
 

@@ -35,6 +35,7 @@ from raftq_cluster.config.settings import Settings
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.history.recovery import ReplayedHistory
 from raftq_cluster.service.backup import export_file
@@ -226,7 +227,7 @@ def _report(recovery: Recovery, machine: Machine) -> None:
 
 def _describe(operation: Operation) -> str:
     """Return an operation with its non-empty fields. Values of tasks and docs are omitted: they may be confidential."""
-    cls = _OPERATION_CLASSES[operation[0]]
+    cls = _OPERATION_CLASSES[operation[KIND]]
     pairs = zip(cls._fields[1:], operation[1:], strict=False)
     text = ", ".join(f"{name}={_without_bytes(value)}" for name, value in pairs if value)
     return f"{cls.__name__}({text})"[:_MAX_DESCRIPTION_CHARS]

@@ -44,6 +44,7 @@ from raftq_cluster.core.handlers.growth import Growth, growth_of
 from raftq_cluster.core.hash_chain import extend_hash, extend_hash_without_effects
 from raftq_cluster.core.operations import TICK, Operation
 from raftq_cluster.core.outcomes import Done, Outcome, Refused
+from raftq_cluster.core.positions import FORGET_KEYS, HEADER, HEADER_KEY, KIND
 from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
@@ -105,7 +106,7 @@ def _verify(state: State, _operation: op.Verify) -> Outcome:
 def _forget(state: State, operation: op.Forget) -> Outcome:
     """Delete idempotency keys. An access token can delete only its own."""
     token = op.header_of(operation).token
-    for key in operation[2]:  # Forget.keys
+    for key in operation[FORGET_KEYS]:
         state.keys.forget(record_key(key, token))
     return _DONE
 
@@ -262,9 +263,9 @@ class Machine(State):
         handlers = self.handlers
         self.needs_rows = needs_rows
         outcomes = [
-            handlers[operation[0]](self, operation)
-            if operation[0] in _FREQUENT
-            and not (operation[1] and operation[1][0])
+            handlers[operation[KIND]](self, operation)
+            if operation[KIND] in _FREQUENT
+            and not (operation[HEADER] and operation[HEADER][HEADER_KEY])
             and not (self.pending_patterns or self.prefixes.closed)
             else self._run_operation(operation)
             for operation in segment
@@ -279,7 +280,7 @@ class Machine(State):
         """
         if self.pending_patterns:
             queue_settings.update_named(self, operation)
-        kind = operation[0]
+        kind = operation[KIND]
         handler = self.handlers.get(kind)
         if handler is None:
             return _UNKNOWN_KIND
@@ -288,7 +289,7 @@ class Machine(State):
             if type(operation) is Refused:
                 return operation
         segment_needs_rows, self.needs_rows = self.needs_rows, True
-        if kind in _KEYLESS or not (operation[1] and operation[1][0]):
+        if kind in _KEYLESS or not (operation[HEADER] and operation[HEADER][HEADER_KEY]):
             outcome = handler(self, operation)
         else:
             outcome = idempotency.run_once(self, handler, operation)
@@ -300,9 +301,9 @@ class Machine(State):
 
     def _run_while_importing(self, operation: Any) -> Outcome:
         """Run an operation if it is allowed during an import, and refuse it otherwise."""
-        if operation[0] not in _WHILE_IMPORTING:
+        if operation[KIND] not in _WHILE_IMPORTING:
             return state_import.UNFINISHED
-        return self.handlers[operation[0]](self, operation)
+        return self.handlers[operation[KIND]](self, operation)
 
     # --- whether an entry is needed --------------------------------------------------------------
 
@@ -323,7 +324,7 @@ class Machine(State):
 
     def _unlogged_outcome(self, operation: Any, now_ms: int) -> Outcome | None:
         """Return the outcome of a claim that finds no task or of a renewal that renews none. Otherwise return None."""
-        kind = operation[0]
+        kind = operation[KIND]
         if kind == op.CLAIM:
             if self.claim_needs_entry(operation[_CLAIM_QUEUES], now_ms):
                 return None
@@ -336,7 +337,7 @@ class Machine(State):
             return None
         # A retry must get its stored response, whatever is in the queues now. So any record, even an expired
         # one, sends the operation through the log, where ``idempotency`` decides.
-        if operation[1] and self.keys.get(record_key_of(operation)) is not None:
+        if operation[HEADER] and self.keys.get(record_key_of(operation)) is not None:
             return None
         # The handler can run outside ``apply`` here, because a renewal that renews no task changes nothing.
         return leases.NOTHING if kind == op.CLAIM else self.handlers[kind](self, operation)

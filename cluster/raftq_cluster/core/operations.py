@@ -11,7 +11,7 @@ their annotations. In an operation, ``kind`` is annotated with its number.
 The operations of clients continue with a :class:`Header`, which says who sends them and under which conditions.
 
 Fields that few operations use are grouped in a tuple that is usually ``()``: ``header``, ``options`` and ``more``. Once
-decoded, such a tuple may lack trailing fields. So read it through its class, as in ``ChangeOptions(*change[-1])``.
+decoded, such a tuple may lack trailing fields. So read it through its class, as in ``ChangeOptions(*change[CHANGE_OPTIONS])``.
 
 The docs of a namespace that have the same ``key`` form a doc set, which has one version and one lease.
 
@@ -35,6 +35,16 @@ from raftq_cluster.core.field_types import (
     Rate,
     ReasonCode,
     TrimmedLog,
+)
+from raftq_cluster.core.positions import (
+    DELETE_OPTIONS,
+    HEADER,
+    INSERT_COMMITTED_INSERTS,
+    KIND,
+    MODIFY_CHANGES,
+    MODIFY_DEPENDS,
+    MODIFY_INSERTS,
+    MODIFY_MORE,
 )
 from raftq_cluster.core.request_header import UNLIMITED as UNLIMITED  # noqa: PLC0414 - re-exported
 from raftq_cluster.core.request_header import Header as Header  # noqa: PLC0414 - re-exported
@@ -535,7 +545,7 @@ _HEADER_FIELDS: Final = len(Header._fields)
 
 def header_of(operation: Any) -> Header:
     """Return the header of an operation that has one, with defaults for the fields that it lacks."""
-    header = operation[1]
+    header = operation[HEADER]
     if len(header) == _HEADER_FIELDS:
         return _new(Header, header)
     return Header(*header) if header else NO_HEADER
@@ -543,37 +553,47 @@ def header_of(operation: Any) -> Header:
 
 def with_header(operation: Any, **fields: Any) -> Any:
     """Return an operation with new values for some fields of its header. The operation keeps its class."""
-    header = header_of(operation)._replace(**fields)
-    return _new(type(operation), (operation[0], header, *operation[2:]))
+    return replace_header(operation, header_of(operation)._replace(**fields))
+
+
+def replace_header(operation: Any, header: Header) -> Any:
+    """Return an operation with another header. The operation keeps its class."""
+    return _new(type(operation), (operation[KIND], header, *operation[2:]))
 
 
 def more_of(modify: Any) -> More:
     """Return the rare parts of a modification, with defaults for the lists that it lacks."""
-    return More(*modify[-1]) if modify[-1] else _NO_MORE
+    return More(*modify[MODIFY_MORE]) if modify[MODIFY_MORE] else _NO_MORE
 
 
 def docs_of(modify: Any) -> DocParts:
     """Return the parts of a modification that concern docs."""
-    more = modify[-1]
+    more = modify[MODIFY_MORE]
     return _new(DocParts, more[0]) if more else NO_DOCS
 
 
 def links_of(modify: Any) -> list[tuple[int, tuple[str, ...]]]:
     """Return ``(position, after)`` for each task that is to wait. Positions count the inserts, then the changes."""
-    parts = enumerate((*modify[3], *modify[4]))  # both kinds of options begin with ``after``
+    parts = enumerate(
+        (*modify[MODIFY_INSERTS], *modify[MODIFY_CHANGES])
+    )  # both kinds of options begin with ``after``
     return [(position, part[-1][0]) for position, part in parts if part[-1] and part[-1][0]]
 
 
 def inserts_and_changes(operation: Any) -> tuple[Sequence[Insert], Sequence[Change]]:
     """Return the inserts and changes of tasks in any operation."""
-    if operation[0] == INSERT_COMMITTED:
-        return operation[1], ()
-    return (operation[3], operation[4]) if operation[0] == MODIFY else ((), ())
+    if operation[KIND] == INSERT_COMMITTED:
+        return operation[INSERT_COMMITTED_INSERTS], ()
+    return (
+        (operation[MODIFY_INSERTS], operation[MODIFY_CHANGES])
+        if operation[KIND] == MODIFY
+        else ((), ())
+    )
 
 
 def is_new_work(operation: Any) -> bool:
     """Return whether an operation only inserts tasks or docs. A full store refuses such new work first."""
-    if operation[0] != MODIFY:
+    if operation[KIND] != MODIFY:
         return False
     modify, docs = _new(Modify, operation), docs_of(operation)
     by_holder = any(claims for _, claims, *_ in more_of(modify).appends)
@@ -586,15 +606,17 @@ def starts_work(operation: Any) -> bool:
 
     Other inserts may belong to work in progress: a Celery worker inserts a doc before it deletes its task.
     """
-    return is_new_work(operation) and bool(operation[3]) and not operation[6]  # inserts, depends
+    return (
+        is_new_work(operation) and bool(operation[MODIFY_INSERTS]) and not operation[MODIFY_DEPENDS]
+    )
 
 
 def can_grow(operation: Any) -> bool:
     """Return whether an operation may add to the stored tasks or docs. A plain delete does not."""
-    if operation[0] != MODIFY:
-        return bool(operation[0] == CLAIM_DOCS)
+    if operation[KIND] != MODIFY:
+        return bool(operation[KIND] == CLAIM_DOCS)
     _, _, _, inserts, changes, deletes, _, more = operation
-    return bool(inserts or changes or more) or any([delete[-1] for delete in deletes])  # noqa: C419 - faster
+    return bool(inserts or changes or more) or any([delete[DELETE_OPTIONS] for delete in deletes])  # noqa: C419 - faster
 
 
 def arrival_ms(arrival: int, ms: int, now_ms: int) -> int:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.core.outcomes import DocRow, Posted, SetRow, Settled, TaskRow
+from raftq_cluster.core.positions import APPEND_ID, INSERT_ID, KIND
 
 
 class Part(NamedTuple):
@@ -34,7 +35,7 @@ def parts_of(operation: Any) -> list[Part]:
     Other kinds give [], because the router has special rules for them: it divides a renewal by the ids of its
     tasks, for example.
     """
-    match operation[0]:
+    match operation[KIND]:
         case op.MODIFY:
             return _modification_parts(op.Modify(*operation))
         case op.CLAIM:
@@ -53,8 +54,8 @@ def parts_of(operation: Any) -> list[Part]:
 def _modification_parts(modify: op.Modify) -> list[Part]:
     """Return the existing tasks first, so that it is the inserts that are refused if there are two shards."""
     changes: Any = modify.changes
-    more, inserted = op.more_of(modify), {insert[1] for insert in modify.inserts}
-    appends = [append for append in more.appends if append[0] not in inserted]
+    more, inserted = op.more_of(modify), {insert[INSERT_ID] for insert in modify.inserts}
+    appends = [append for append in more.appends if append[APPEND_ID] not in inserted]
     targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims, *more.emits)
     parts = [Part("", id_) for id_, *_ in targets]
     for id_, queue, *_ in more.posts:
@@ -69,15 +70,15 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
 
 def awaited_by(operation: Any) -> set[str]:
     """Return the ids of the tasks that the operation's tasks wait for (``after``)."""
-    links = op.links_of(operation) if operation[0] == op.MODIFY else []
+    links = op.links_of(operation) if operation[KIND] == op.MODIFY else []
     return {id_ for _position, ids in links for id_ in ids}
 
 
 def pattern_of(operation: Any) -> str:
     """Return the pattern whose settings an operation changes, "" if it changes none."""
-    if operation[0] == op.CHANGE_SETTINGS:
+    if operation[KIND] == op.CHANGE_SETTINGS:
         operation = op.ChangeSettings(*operation).settings
-    return op.Configure(*operation).pattern if operation[0] == op.CONFIGURE else ""
+    return op.Configure(*operation).pattern if operation[KIND] == op.CONFIGURE else ""
 
 
 def names_in(outcome: Any) -> list[str]:

@@ -46,7 +46,6 @@ _MAX_BINARY_BYTES: Final = (MAX_FIELD_BYTES - 2) // 4 * 3  # fits as a string in
 _MAX_PARENTS: Final = 100
 _MAX_PARENT_CHARS: Final = 64  # the longest id
 _members: Final = json.Decoder(dict[str, Raw]).decode
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 class Row(NamedTuple):
@@ -128,8 +127,27 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
             continue  # no attempt has ended
         if error:
             error = _truncated(error.encode(errors="replace")).replace("\0", " ")
-        common = (position, now_ms, now_ms + retention_ms, task.queue, task.id, task.created)
-        rows.append(_new(Row, (*common, outcome, task.claims, started, worker, error, *contents)))
+        key, value, result, details, task_group, is_workflow = contents
+        row = Row(
+            position=position,
+            ended=now_ms,
+            expires=now_ms + retention_ms,
+            queue=task.queue,
+            id=task.id,
+            created=task.created,
+            outcome=outcome,
+            claims=task.claims,
+            started=started,
+            worker=worker,
+            error=error,
+            key=key,
+            value=value,
+            result=result,
+            details=details,
+            task_group=task_group,
+            is_workflow=is_workflow,
+        )
+        rows.append(row)
     return rows
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core.dialect_operations import SETTLE
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.routing_keys import Part, awaited_by, parts_of
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.shards.owners import IN_TRANSIT
@@ -30,7 +31,7 @@ def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
     owner = locator.owners.of
     targets = []
     for operation in operations:
-        kind = operation[0]
+        kind = operation[KIND]
         if kind == op.MODIFY:
             target = _known_modify_shard(locator, operation)
         elif kind == op.CLAIM:

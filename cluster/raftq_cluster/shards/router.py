@@ -23,6 +23,7 @@ from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.fencing import misses_tasks
 from raftq_cluster.core.outcomes import MISSING, NotDone, Outcome, Refused, Renewed
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.routing_keys import pattern_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
@@ -181,7 +182,7 @@ class Router:
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
         """Execute an operation for which the fast path has found no single shard."""
-        kind = operation[0]
+        kind = operation[KIND]
         # These four kinds can concern several shards.
         if kind == op.CLAIM:
             claims = fan_out.claims_by_shard(operation, self.owners)

@@ -17,6 +17,7 @@ from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.core.field_types import headers_of, with_fields
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED
@@ -94,7 +95,7 @@ def unpack_operations(segment: bytes) -> list[Any]:
     operations = decode_segment(segment)
     check_segment(operations)
     try:
-        return [_OPERATIONS[operation[0]]._make(operation) for operation in operations]
+        return [_OPERATIONS[operation[KIND]]._make(operation) for operation in operations]
     except KeyError as error:
         raise CodecError(f"clients cannot submit operations of the kind {error}") from None
 

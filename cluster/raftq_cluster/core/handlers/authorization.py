@@ -30,6 +30,7 @@ from raftq_cluster.core.permissions import CLAIM as MAY_CLAIM
 from raftq_cluster.core.permissions import DELETE as MAY_DELETE
 from raftq_cluster.core.permissions import INSERT as MAY_INSERT
 from raftq_cluster.core.permissions import NAMES, READ, Grants, allows
+from raftq_cluster.core.positions import APPEND_ID, EMIT_ID, INSERT_OPTIONS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task_state import is_worker_queue
 
@@ -129,11 +130,13 @@ def required_permissions(
     """
     _, _, _, inserts, changes, deletes, depends, _ = modify
     more = op.more_of(modify)
-    appended = {append[0] for append in more.appends}
+    appended = {append[APPEND_ID] for append in more.appends}
     for insert in inserts:
         queue, id_ = insert[:2]
         yield RequiredPermission(id_, MAY_INSERT, queue, is_source=False)
-        if insert[-1] and op.InsertOptions(*insert[-1]).parent:  # the parent gets the task's result
+        if (
+            insert[INSERT_OPTIONS] and op.InsertOptions(*insert[INSERT_OPTIONS]).parent
+        ):  # the parent gets the task's result
             yield RequiredPermission(id_, READ, queue, is_source=False)
         if id_ in appended:  # workers trust a journal
             yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=False)
@@ -144,9 +147,9 @@ def required_permissions(
     others = [(deleted, MAY_DELETE) for deleted, _, _ in deletes]
     others += [(id_, MAY_CHANGE) for id_, _, it in deletes if it and op.DeleteOptions(*it).result]
     others += [(depended_on, READ) for depended_on, _, _ in depends]
-    others += [(append[0], MAY_CHANGE) for append in more.appends]
+    others += [(append[APPEND_ID], MAY_CHANGE) for append in more.appends]
     others += [(id_, MAY_CHANGE) for id_, _, _ in more.trims]
-    others += [(emit[0], MAY_CHANGE) for emit in more.emits]
+    others += [(emit[EMIT_ID], MAY_CHANGE) for emit in more.emits]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, permission in others:
         if queue := queue_of(id_):

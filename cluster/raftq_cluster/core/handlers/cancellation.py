@@ -24,6 +24,7 @@ from raftq.wire.names import (
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, reason_code_of, with_fields
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.positions import CHANGE_ERR, CHANGE_ID, CHANGE_QUEUE, CHANGE_VALUE
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_state import is_dead_lettered
@@ -98,11 +99,15 @@ def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | Non
     Also refuse to requeue a workflow that has a successor, or whose reason code says that a requeue would run nothing.
     """
     for change in changes:
-        task, queue = state.tasks[change[0]], change[2]  # Change.id and Change.queue
+        task, queue = state.tasks[change[CHANGE_ID]], change[CHANGE_QUEUE]
         if queue is None:
             continue
-        # A requeue clears the error and keeps the value: Change.err and Change.value.
-        is_requeue = queue == task.shared.origin and change[9] == "" and change[5] is None
+        # A requeue clears the error and keeps the value.
+        is_requeue = (
+            queue == task.shared.origin
+            and change[CHANGE_ERR] == ""
+            and change[CHANGE_VALUE] is None
+        )
         if is_requeue and reason_code_of(task.shared.optional) == "needs_fork":
             advice = f"no step would run again. Instead, run: raftq fork {task.id}"
             return Refused("invalid", f"{task.id} cannot be requeued: {advice}")

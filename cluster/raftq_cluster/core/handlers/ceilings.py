@@ -29,6 +29,7 @@ from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.growth import END, ERRORS, NEW, Growth, PrefixGrowth, growth_of
 from raftq_cluster.core.outcomes import STORE_FULL, Outcome, Refused, store_full
+from raftq_cluster.core.positions import MODIFY_INSERTS
 from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixCap, StoreLimit
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
@@ -52,7 +53,11 @@ def refusal(state: State, operation: Any, duplicates: Container[int] = ()) -> Re
     growth = growth_of(state, operation, duplicates)
     refused = exceeded(growth, ceilings, is_operator=header.is_operator)
     if growth.level == NEW and (refused is not None or state.refused_groups):
-        groups = [(one.queue, one.group) for one in starmap(op.Insert, operation[3]) if one.group]
+        groups = [
+            (one.queue, one.group)
+            for one in starmap(op.Insert, operation[MODIFY_INSERTS])
+            if one.group
+        ]
         for group in groups:
             refused = refused or state.refused_groups.get(group)
         if refused is not None:

@@ -8,6 +8,13 @@ from typing import Final
 from raftq_cluster.core.field_types import key_of
 from raftq_cluster.core.operations import InsertCommitted, SkipSerials
 from raftq_cluster.core.outcomes import Done, Outcome
+from raftq_cluster.core.positions import (
+    INSERT_COMMITTED_INSERTS,
+    INSERT_ID,
+    INSERT_OPTIONAL,
+    INSERT_QUEUE,
+    SKIP_SERIALS_SKIPPED,
+)
 from raftq_cluster.core.state import State
 
 _DONE: Final = Done()
@@ -19,8 +26,8 @@ def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
     Those transactions are already committed, so no client could get a refusal. A task whose id or key is in use is
     dropped.
     """
-    for insert in operation[1]:  # InsertCommitted.inserts
-        queue, id_, key = insert[0], insert[1], key_of(insert[12])  # see ``Insert``
+    for insert in operation[INSERT_COMMITTED_INSERTS]:
+        queue, id_, key = insert[INSERT_QUEUE], insert[INSERT_ID], key_of(insert[INSERT_OPTIONAL])
         if id_ not in state.tasks and not state.task_keys.is_in_use(queue, key):
             state.insert(insert, claimant="")
     return _DONE
@@ -33,7 +40,7 @@ def skip_serials(state: State, operation: SkipSerials) -> Outcome:
     queues that are known to have assigned one skip any. So if all serials of a queue were assigned in the lost entries,
     the queue begins at 1 again and repeats them.
     """
-    count = operation[1]  # SkipSerials.skipped
+    count = operation[SKIP_SERIALS_SKIPPED]
     for queue in state.queues.values():
         if queue.next_serial > 1:
             state.save_queue(queue)  # snapshots in progress must get the old number

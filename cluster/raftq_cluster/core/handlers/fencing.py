@@ -9,6 +9,7 @@ from typing import Any
 from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import MISSING, Claimed, DocsClaimed, Outcome, Refused, Renewed
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.routing_keys import awaited_by, names_in, parts_of, pattern_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import record_key_of
@@ -26,7 +27,7 @@ def admit(state: State, operation: Any) -> Any:
     The parts of a claim or a renewal are independent, so only those of closed prefixes are removed. Otherwise a move
     would stop a worker's other queues too.
     """
-    kind = operation[0]
+    kind = operation[KIND]
     if kind == op.RENEW:
         return _admit_renewal(state, operation)
     if kind in (op.CLAIM, op.CLAIM_DOCS, op.WITHDRAW) and (name := _claimed(state, operation)):

@@ -17,6 +17,16 @@ from raftq_cluster.core.field_types import NEED_BYTES, OptionalFields, optional_
 from raftq_cluster.core.handlers import job_links, mail, streams
 from raftq_cluster.core.log_records import ENTRY_BYTES
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
+from raftq_cluster.core.positions import (
+    APPEND_ID,
+    CHANGE_ID,
+    CLAIM_DOCS_SETS,
+    DELETE_ID,
+    EMIT_ID,
+    INSERT_ID,
+    INSERT_QUEUE,
+    KIND,
+)
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES, charged_name
 from raftq_cluster.core.tables.job_links import LINK_BYTES
@@ -83,8 +93,8 @@ def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> 
     cancellation, and a child's outcome without its result. Both are short, and come at most once for a task or a claim.
     """
     tally = _Tally(state)
-    if operation[0] == op.CLAIM_DOCS:
-        for namespace, key, _ in operation[3]:  # ClaimDocs.sets
+    if operation[KIND] == op.CLAIM_DOCS:
+        for namespace, key, _ in operation[CLAIM_DOCS_SETS]:
             size_bytes = _new_set_bytes(state, namespace, key)
             tally.add(namespace, 0, size_bytes, size_bytes)
         return tally.growth
@@ -107,7 +117,7 @@ def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> 
 
 def _removed_by(state: State, modify: op.Modify) -> set[str]:
     """Return the ids of the deleted tasks whose space is certainly freed. One that has a stream may be kept."""
-    emitting = {emit[0] for emit in op.more_of(modify).emits}
+    emitting = {emit[EMIT_ID] for emit in op.more_of(modify).emits}
     return {
         id_
         for id_, _, _ in modify.deletes
@@ -145,7 +155,7 @@ class _Tally:
     def note_places(self, modify: op.Modify) -> None:
         """Note for each inserted or moved task a queue in every prefix where it may be afterwards. All are charged."""
         for insert in modify.inserts if modify.more else ():
-            self._places[insert[1]] = [insert[0]]
+            self._places[insert[INSERT_ID]] = [insert[INSERT_QUEUE]]
         for change in starmap(op.Change, modify.changes):
             task = self._state.tasks.get(change.id)
             if task is None or change.queue is None:
@@ -279,14 +289,14 @@ def _level_of(state: State, modify: op.Modify) -> tuple[int, int]:
     if op.starts_work(modify):
         return NEW, 0
     more = op.more_of(modify)
-    leaving = {delete[0] for delete in modify.deletes}
+    leaving = {delete[DELETE_ID] for delete in modify.deletes}
     for id_, _, queue, *_ in modify.changes:
         task = state.tasks.get(id_)
         if task is not None and queue not in (None, task.queue.name):
             leaving.add(id_)
-    appended = {append[0] for append in more.appends}
-    ids = appended or {*leaving, *[change[0] for change in modify.changes]}
-    ids = ids or {emit[0] for emit in more.emits}
+    appended = {append[APPEND_ID] for append in more.appends}
+    ids = appended or {*leaving, *[change[CHANGE_ID] for change in modify.changes]}
+    ids = ids or {emit[EMIT_ID] for emit in more.emits}
     levels = [(BEGIN, 0)] if more.posts else []
     for id_ in ids:  # the order of a set does not affect the minimum
         task, logs = state.tasks.get(id_), state.logs_of(id_)

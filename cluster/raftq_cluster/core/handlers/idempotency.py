@@ -28,6 +28,7 @@ from raftq_cluster.core.outcomes import (
     Settled,
     TaskRow,
 )
+from raftq_cluster.core.positions import CHANGE_OPTIONS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord, record_key
 from raftq_cluster.core.tables.stored_outcomes import CLAIMED
@@ -91,7 +92,7 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
 
 def _sent_error(change: op.Change) -> str | None:
     """Return the error text that a change sets. That of a cancellation may be ignored (``live_workflows``)."""
-    return None if op.ChangeOptions(*change[-1]).cancel else op.Change(*change).err
+    return None if op.ChangeOptions(*change[CHANGE_OPTIONS]).cancel else op.Change(*change).err
 
 
 def _with_errors(

@@ -29,6 +29,7 @@ from raftq_cluster.core.handlers import renumbering
 from raftq_cluster.core.handlers.cancellation import must_end
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of, unblock, unblocked_at_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.positions import INSERT_ID, INSERT_OPTIONAL, INSERT_OPTIONS, INSERT_QUEUE
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, need_name
 from raftq_cluster.core.tables.queue import Task
@@ -92,8 +93,8 @@ def add_links(
 
 def needed_ids(insert: op.Insert) -> Sequence[str]:
     """Return the ids of the tasks whose results a new task takes."""
-    needs_results = OptionalFields(*insert[12]).after_needs == NEEDS_RESULT  # Insert.optional
-    return op.InsertOptions(*insert[-1]).after if needs_results else ()
+    needs_results = OptionalFields(*insert[INSERT_OPTIONAL]).after_needs == NEEDS_RESULT
+    return op.InsertOptions(*insert[INSERT_OPTIONS]).after if needs_results else ()
 
 
 def add_needs(state: State, insert: op.Insert, hidden: Container[str]) -> None:
@@ -101,10 +102,10 @@ def add_needs(state: State, insert: op.Insert, hidden: Container[str]) -> None:
     names = [
         need_name(other) + " "
         for other in [state.tasks[id_] for id_ in needed_ids(insert) if id_ in state.tasks]
-        if other.id not in hidden or prefix_of(other.queue.name) == prefix_of(insert[0])
+        if other.id not in hidden or prefix_of(other.queue.name) == prefix_of(insert[INSERT_QUEUE])
     ]
     if names:
-        task = state.tasks[insert[1]]
+        task = state.tasks[insert[INSERT_ID]]
         state.set_fields(task, needs="".join(names))
         state.links.count_needs(task, 1)
 

@@ -15,6 +15,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import mail, modification
 from raftq_cluster.core.log_records import CANCEL, LogRecord
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.positions import CHANGE_ID, CHANGE_OPTIONS, CHANGE_VERSION
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
@@ -49,10 +50,12 @@ def split_cancellations(state: State, operation: op.Modify) -> tuple[op.Modify, 
     """
     changes, reasons = list(operation.changes), {}
     for position, change in enumerate(changes):
-        options = op.ChangeOptions(*change[-1])
-        if options.cancel and not options.force and _protected(state, operation, change[0]):
+        options = op.ChangeOptions(*change[CHANGE_OPTIONS])
+        if options.cancel and not options.force and _protected(state, operation, change[CHANGE_ID]):
             conditions = op.ChangeOptions(expected_queue=options.expected_queue)
-            changes[position] = op.Change(change[0], change[1], options=conditions)
+            changes[position] = op.Change(
+                change[CHANGE_ID], change[CHANGE_VERSION], options=conditions
+            )
             reasons[position] = options.cancel
     return operation._replace(changes=changes) if reasons else operation, reasons
 

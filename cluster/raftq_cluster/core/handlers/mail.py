@@ -37,6 +37,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, allows_signal
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
+from raftq_cluster.core.positions import CHANGE_ID, CHANGE_OPTIONS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.queue import Task
@@ -119,7 +120,7 @@ def bytes_of(post: op.Post, operation: op.Modify) -> int:
 def backlog_refusal(state: State, operation: op.Modify, tasks: Sequence[Task]) -> Refused | None:
     """Refuse the posts to the ``tasks`` if one of these has too much unread mail."""
     sizes: dict[str, int] = {}
-    changed = {change[0] for change in operation.changes}  # a dead letter may be requeued
+    changed = {change[CHANGE_ID] for change in operation.changes}  # a dead letter may be requeued
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         if not (receipt(task).accepted or task.id in changed):
             continue
@@ -187,7 +188,7 @@ def _stored_receipt(state: State, key: str) -> Posted | None:
 
 def refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
     """Refuse a status that is too large, and a suspension that is no release. The changed tasks must exist."""
-    for change in [op.Change(*change) for change in changes if change[-1]]:
+    for change in [op.Change(*change) for change in changes if change[CHANGE_OPTIONS]]:
         options = op.ChangeOptions(*change.options)
         if len(options.status or b"") > MAX_STATUS_BYTES:
             return _STATUS_TOO_LARGE
@@ -201,8 +202,10 @@ def failures(state: State, operation: op.Modify) -> list[FailedPart]:
     """Return the changes and deletes that mail has overtaken. Their tasks must exist."""
     parts: list[tuple[str, int, str, int | None]] = []
     for position, change in enumerate(operation.changes):
-        options = op.ChangeOptions(*change[-1])
-        parts.append((CHANGE, position, change[0], None if options.suspend else options.seen))
+        options = op.ChangeOptions(*change[CHANGE_OPTIONS])
+        parts.append(
+            (CHANGE, position, change[CHANGE_ID], None if options.suspend else options.seen)
+        )
     for position, (id_, _, delete_options) in enumerate(operation.deletes):
         parts.append((DELETE, position, id_, op.DeleteOptions(*delete_options).seen))
     return [

@@ -64,6 +64,18 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.permissions import Grants
+from raftq_cluster.core.positions import (
+    CHANGE_ID,
+    CHANGE_OPTIONS,
+    INSERT_ID,
+    INSERT_OPTIONAL,
+    INSERT_QUEUE,
+    MODIFY_INSERTS,
+    TASK_ROW_AT,
+    TASK_ROW_SERIAL,
+    TASK_ROW_VALUE,
+    TASK_ROW_VERSION,
+)
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
@@ -107,11 +119,11 @@ def failures(
     if inserts:
         tasks = state.tasks
         for position, insert in enumerate(inserts):
-            id_ = insert[1]
+            id_ = insert[INSERT_ID]
             if id_ in tasks:
                 failed.append(FailedPart(INSERT, position, id_, EXISTS, tasks[id_].version))
             elif position not in decided and state.task_keys.is_in_use(
-                insert[0], key_of(insert[12])
+                insert[INSERT_QUEUE], key_of(insert[INSERT_OPTIONAL])
             ):
                 failed.append(FailedPart(INSERT, position, id_, EXISTS))
     if changes:
@@ -233,7 +245,11 @@ def id_refusal(operation: op.Modify) -> Refused | None:
     """Return a refusal if an id or a key appears in two parts."""
     if not _are_distinct(operation):
         return _SAME_ID_TWICE
-    keys = [(insert[0], key_of(insert[12])) for insert in operation[3] if key_of(insert[12])]
+    keys = [
+        (insert[INSERT_QUEUE], key_of(insert[INSERT_OPTIONAL]))
+        for insert in operation[MODIFY_INSERTS]
+        if key_of(insert[INSERT_OPTIONAL])
+    ]
     if len(set(keys)) < len(keys):
         return _SAME_KEY_TWICE
     return None
@@ -245,8 +261,8 @@ def _are_distinct(operation: op.Modify) -> bool:
     count = len(inserts) + len(changes) + len(deletes) + len(depends)  # ``count_parts`` inlined
     if count < 2:
         return True
-    ids = {insert[1] for insert in inserts}
-    ids.update(change[0] for change in changes)
+    ids = {insert[INSERT_ID] for insert in inserts}
+    ids.update(change[CHANGE_ID] for change in changes)
     ids.update(target[0] for target in chain(deletes, depends))
     return len(ids) == count
 
@@ -288,8 +304,8 @@ def _apply_change(
     The tables of the state find and count a task by its fields. So the task leaves them while it has its old fields,
     and enters them again with the new ones.
     """
-    task = state.tasks[change[0]]
-    options = op.ChangeOptions(*change[-1]) if change[-1] else _NO_OPTIONS
+    task = state.tasks[change[CHANGE_ID]]
+    options = op.ChangeOptions(*change[CHANGE_OPTIONS]) if change[CHANGE_OPTIONS] else _NO_OPTIONS
     row = _result_of(state, task, change, caller, grants)
     is_moved, had_ended = row.queue != task.queue.name, task.has_ended()
     is_by_holder = not by and caller == task.work.claimant
@@ -363,11 +379,11 @@ def _result_of(
     new = _changed_row(state, old, change, caller)
     if grants is not None and new.origin and not may_set_origin(state, grants, old, new.queue):
         new = new._replace(origin="")
-    if not (old.optional or change[-1]):
+    if not (old.optional or change[CHANGE_OPTIONS]):
         return new
     if new.queue != old.queue:
         new = parents.with_failure(state, task, new)
-    return mail.with_suspension(state, old, new, op.ChangeOptions(*change[-1]))
+    return mail.with_suspension(state, old, new, op.ChangeOptions(*change[CHANGE_OPTIONS]))
 
 
 def _changed_row(state: State, row: TaskRow, change: op.Change, caller: str) -> TaskRow:
@@ -453,9 +469,9 @@ def _as_moved(row: TaskRow, now_ms: int) -> TaskRow:
 
 def _overwrite(task: Task, row: TaskRow) -> None:
     """Copy a row into a task. Fields are read by position, which is faster than by name."""
-    task.version = row[1]
-    task.at = row[3]
-    task.value = row[4]
-    task.serial = row[13]
+    task.version = row[TASK_ROW_VERSION]
+    task.at = row[TASK_ROW_AT]
+    task.value = row[TASK_ROW_VALUE]
+    task.serial = row[TASK_ROW_SERIAL]
     task.shared = shared_fields_of(row)
     task.work = work_of(row)

@@ -22,6 +22,14 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, key_of, owes_outcome
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.permissions import CHANGE, CLAIM, READ, Grants, allows
+from raftq_cluster.core.positions import (
+    APPEND_ID,
+    EMIT_ID,
+    INSERT_ID,
+    INSERT_QUEUE,
+    POST_ID,
+    TRIM_ID,
+)
 from raftq_cluster.core.state import State
 
 _TRUSTED: Final = (CHANGE, READ)
@@ -49,8 +57,15 @@ def facts_of(state: State) -> Facts:
 def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, int, str]]:
     """Yield what a modification needs beyond ``required_permissions``: a task's id, any one of some bits, and a queue."""
     more = op.more_of(modify)
-    journaled = [*[append[0] for append in more.appends], *[trim[0] for trim in more.trims]]
-    written = {*journaled, *[post[0] for post in more.posts], *[emit[0] for emit in more.emits]}
+    journaled = [
+        *[append[APPEND_ID] for append in more.appends],
+        *[trim[TRIM_ID] for trim in more.trims],
+    ]
+    written = {
+        *journaled,
+        *[post[POST_ID] for post in more.posts],
+        *[emit[EMIT_ID] for emit in more.emits],
+    }
     for change in starmap(op.Change, modify.changes):
         row = facts.row(change.id)
         if row is not None and change.queue is not None and change.queue != row.queue:
@@ -68,7 +83,7 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
         if row is not None and is_by_holder and owes_outcome(row.optional):
             yield id_, CHANGE, row.queue
     # A requeue or a cancellation takes a dead letter's journal to the workers of its function or origin.
-    inserted = {insert[1]: insert[0] for insert in modify.inserts}
+    inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
     for id_ in dict.fromkeys(journaled):
         row = facts.row(id_)
         for queue in (inserted.get(id_, ""),) if row is None else (row.queue, row.origin):

@@ -17,6 +17,7 @@ from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of, with_fields
 from raftq_cluster.core.handlers import cancellation
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.positions import APPEND_ID, INSERT_ID, INSERT_OPTIONS, INSERT_QUEUE
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
@@ -25,10 +26,10 @@ _NO_ERROR: Final = "it was moved to the dead-letter queue"
 
 def refusal(operation: op.Modify) -> Refused | None:
     """Refuse a child that its parent's journal does not record, or whose outcome the parent would never get."""
-    appended = {append[0] for append in op.more_of(operation).appends}  # Append.id
-    appended -= {insert[1] for insert in operation.inserts}
+    appended = {append[APPEND_ID] for append in op.more_of(operation).appends}
+    appended -= {insert[INSERT_ID] for insert in operation.inserts}
     for insert in operation.inserts:
-        queue, options = insert[0], op.InsertOptions(*insert[-1])
+        queue, options = insert[INSERT_QUEUE], op.InsertOptions(*insert[INSERT_OPTIONS])
         if not options.parent:
             continue
         if options.parent not in appended:
@@ -50,8 +51,10 @@ def link(
     linked = list(rows)
     for position, insert in enumerate(inserts):
         # The modification may also have deleted the parent.
-        if insert[-1] and (parent := state.tasks.get(op.InsertOptions(*insert[-1]).parent)):
-            child = state.tasks[insert[1]]
+        if insert[INSERT_OPTIONS] and (
+            parent := state.tasks.get(op.InsertOptions(*insert[INSERT_OPTIONS]).parent)
+        ):
+            child = state.tasks[insert[INSERT_ID]]
             state.set_fields(child, parent=parent.id, parent_stamp=_stamp_of(state, parent))
             linked[position] = child.row()
     return tuple(linked)

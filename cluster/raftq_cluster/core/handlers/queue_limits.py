@@ -18,6 +18,7 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import CHANGE, CLAIMED, FailedPart, Refused, TaskRow, store_full
+from raftq_cluster.core.positions import INSERT_QUEUE
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue, Task
 
@@ -65,7 +66,7 @@ def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
     _, _, _, inserts, changes, deletes, _, _ = operation
     if not inserts or not state.settings.has_max_tasks:
         return None
-    added = Counter([insert[0] for insert in inserts])  # by Insert.queue
+    added = Counter([insert[INSERT_QUEUE] for insert in inserts])
     added.subtract([state.tasks[id_].queue.name for id_, _version, _ in deletes])
     for id_, _version, new_queue, *_ in changes:
         name = state.tasks[id_].queue.name

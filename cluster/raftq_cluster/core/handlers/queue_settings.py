@@ -15,6 +15,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, PAUSED, RESUMED
 from raftq_cluster.core.handlers import ceilings, group_rates
 from raftq_cluster.core.outcomes import Done, Outcome, QueueStats, Refused, store_full
+from raftq_cluster.core.positions import CHANGE_SETTINGS_FIELDS, CHANGE_SETTINGS_SETTINGS, HEADER
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import LEASES, MAX_PATTERNS, SettingsRow, contradiction_in
@@ -50,8 +51,8 @@ def configure(state: State, operation: op.Configure) -> Outcome:
 
 def change(state: State, operation: op.ChangeSettings) -> Outcome:
     """Change some settings of a pattern, unless they would contradict those that it keeps."""
-    fields = operation[2]  # ChangeSettings.fields; operations arrive as plain tuples
-    settings: Any = operation[3]  # a ``Configure``
+    fields = operation[CHANGE_SETTINGS_FIELDS]
+    settings: Any = operation[CHANGE_SETTINGS_SETTINGS]  # a ``Configure``
     new = SettingsRow.of(settings)
     updates = {name: getattr(new, name) for name in fields}
     row = state.settings.get(new.pattern)._replace(**updates)
@@ -59,7 +60,7 @@ def change(state: State, operation: op.ChangeSettings) -> Outcome:
     if contradiction is not None:
         _, detail = contradiction
         return Refused("invalid", detail)
-    return configure(state, row.operation(settings[op.SET_BY])._replace(header=operation[1]))
+    return configure(state, row.operation(settings[op.SET_BY])._replace(header=operation[HEADER]))
 
 
 def apply_to_queues(state: State, pattern: str) -> None:

@@ -36,6 +36,13 @@ from raftq_cluster.core.handlers.cancellation import REPLACED, continues
 from raftq_cluster.core.handlers.modification import end_cancelled
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of
 from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.positions import (
+    CHANGE_ID,
+    CHANGE_QUEUE,
+    INSERT_OPTIONAL,
+    INSERT_QUEUE,
+    MODIFY_INSERTS,
+)
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
@@ -67,8 +74,8 @@ def plan(state: State, operation: op.Modify) -> Plan:
     """Apply the table above to each insert with a key, without changing anything."""
     result = NO_KEYS
     ended: set[str] | None = None
-    for position, insert in enumerate(operation[3]):  # Modify.inserts
-        if not key_of(insert[12]):  # Insert.optional
+    for position, insert in enumerate(operation[MODIFY_INSERTS]):
+        if not key_of(insert[INSERT_OPTIONAL]):
             continue
         if ended is None:
             result, ended = Plan({}, {}, {}, {}, set()), _ended_by(op.Modify(*operation))
@@ -103,7 +110,11 @@ def _plan_insert(
 
 def _ended_by(operation: op.Modify) -> set[str]:
     """Return the ids of the tasks that a transaction deletes, or moves to a queue with ``gc=0``."""
-    moved = [change[0] for change in operation.changes if is_done_queue(change[2] or "")]
+    moved = [
+        change[CHANGE_ID]
+        for change in operation.changes
+        if is_done_queue(change[CHANGE_QUEUE] or "")
+    ]
     return {*moved, *[id_ for id_, _version, _ in operation.deletes]}
 
 
@@ -125,7 +136,7 @@ def _has_failed(task: Task) -> bool:
 
 def refusal(state: State, operation: op.Modify, keys: Plan) -> Refused | None:
     """Refuse to replace a task that the transaction also changes, or that has too many dependents."""
-    changed = {change[0] for change in operation.changes}
+    changed = {change[CHANGE_ID] for change in operation.changes}
     cost = 0
     for old in keys.replaced.values():
         if old.id in changed:
@@ -172,7 +183,7 @@ def _relinked(part: Any, options: Any, kept_ids: dict[str, str], more: Sequence[
 
 
 def _running_before(state: State, insert: op.Insert, followed: Task | None) -> list[str]:
-    ids = list(state.task_keys.still_running(insert[0], key_of(insert[12])))
+    ids = list(state.task_keys.still_running(insert[INSERT_QUEUE], key_of(insert[INSERT_OPTIONAL])))
     return ids if followed is None else [*ids, followed.id]
 
 

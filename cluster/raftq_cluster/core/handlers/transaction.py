@@ -47,6 +47,14 @@ from raftq_cluster.core.handlers import (
 from raftq_cluster.core.handlers.modification import WITHOUT_ROWS
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused, TaskRow
+from raftq_cluster.core.positions import (
+    CHANGE_ID,
+    CHANGE_OPTIONS,
+    INSERT_ARRIVAL,
+    INSERT_ID,
+    INSERT_OPTIONAL,
+    INSERT_OPTIONS,
+)
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import work_of
@@ -89,9 +97,11 @@ def modify(state: State, operation: op.Modify) -> Outcome:  # noqa: C901, PLR091
     if not (changes or depends or more) and (not header or header[3:5] == _NO_CONDITIONS):
         if not deletes and len(inserts) == 1:
             insert = inserts[0]
-            id_ = insert[1]  # see ``op.Insert``
-            is_free = id_ not in state.tasks and not (insert[12] and key_of(insert[12]))
-            is_plain = insert[2] < op.LEASE and not insert[-1]  # Insert.arrival and options
+            id_ = insert[INSERT_ID]
+            is_free = id_ not in state.tasks and not (
+                insert[INSERT_OPTIONAL] and key_of(insert[INSERT_OPTIONAL])
+            )
+            is_plain = insert[INSERT_ARRIVAL] < op.LEASE and not insert[INSERT_OPTIONS]
             if is_free and is_plain and not state.settings.has_max_tasks:
                 if header and header[-1] and (refused := ceilings.refusal(state, operation)):
                     return refused
@@ -165,7 +175,7 @@ def _commit(state: State, checked: _Checked) -> Modified:
 def _apply_options(state: State, operation: op.Modify) -> dict[str, bytes]:
     """Reset claims and cancel tasks, as the options of changes ask. Return the results by task id."""
     results = {id_: op.DeleteOptions(*options).result for id_, _, options in operation.deletes}
-    for change in [op.Change(*change) for change in operation.changes if change[-1]]:
+    for change in [op.Change(*change) for change in operation.changes if change[CHANGE_OPTIONS]]:
         task, options = state.tasks[change.id], op.ChangeOptions(*change.options)
         results[task.id] = options.result
         if options.reset_claims:
@@ -204,7 +214,11 @@ def preview(state: State, operation: op.Modify) -> Outcome:
 
 def _change_options(operation: op.Modify) -> dict[str, op.ChangeOptions]:
     """Return the options of the changes that have any, by task id."""
-    return {change[0]: op.ChangeOptions(*change[-1]) for change in operation.changes if change[-1]}
+    return {
+        change[CHANGE_ID]: op.ChangeOptions(*change[CHANGE_OPTIONS])
+        for change in operation.changes
+        if change[CHANGE_OPTIONS]
+    }
 
 
 def _with_shown_claimants(
@@ -216,11 +230,11 @@ def _with_shown_claimants(
     held only if it has a claimant and a version above 0. New tasks have version 0, unless they reuse an id. Those with
     a higher version would be held, so they get no claimant.
     """
-    if all(insert[2] not in _WITH_LEASE for insert in inserts):  # Insert.arrival
+    if all(insert[INSERT_ARRIVAL] not in _WITH_LEASE for insert in inserts):
         return rows
     result = []
     for row, insert in zip(rows, inserts, strict=True):
-        shows_claimant = insert[2] in _WITH_LEASE and row.version == 0
+        shows_claimant = insert[INSERT_ARRIVAL] in _WITH_LEASE and row.version == 0
         result.append(row._replace(claimant=caller) if shows_claimant else row)
     return tuple(result)
 
@@ -280,7 +294,11 @@ def _is_plain(operation: op.Modify) -> bool:
     """Return whether a modification has no ``more``, options, keys, expected queues, or inserts with a lease."""
     _, _, _, inserts, changes, deletes, depends, more = operation
     for insert in inserts:  # Insert.options, arrival and optional
-        if insert[-1] or insert[2] >= op.LEASE or (insert[12] and key_of(insert[12])):
+        if (
+            insert[INSERT_OPTIONS]
+            or insert[INSERT_ARRIVAL] >= op.LEASE
+            or (insert[INSERT_OPTIONAL] and key_of(insert[INSERT_OPTIONAL]))
+        ):
             return False
     for part in (*changes, *deletes, *depends):
         if part[-1]:

@@ -34,6 +34,7 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Modified, Outcome, QueueTotals, Refused, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, overlaps
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, tenant_of
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView
@@ -228,7 +229,7 @@ class AuthorizedService:
         """Check the token's permissions. Return the operation in its form for the log, or a refusal."""
         if (refused := self.token_refusal()) is not None:
             return refused
-        kind = operation[0]
+        kind = operation[KIND]
         authorize = AUTHORIZERS.get(kind)
         if authorize is None:
             return Refused("forbidden", "clients cannot send this operation")

@@ -20,7 +20,6 @@ from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 from raftq_cluster.service.access.worker_data import is_worker_namespace, protected_queues
 
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 # The permission that each action needs. Ack deletes the task; touch and nack only change its lease.
 PERMISSION_TO_SETTLE: Final = {
@@ -178,6 +177,6 @@ def _signed(caller: Caller, operation: Any, needed: int = 0) -> Operation:
         fingerprint = blake2b(fingerprint, digest_size=_FINGERPRINT_BYTES, key=secret).digest()
     is_restricted = needed and not _has_everywhere(caller.grants, needed)
     grants = tuple(caller.grants) if is_restricted else None
-    header = _new(op.Header, (key, fingerprint, caller.tenant, grants, by, ()))
-    signed: Operation = _new(type(operation), (operation[0], header, *operation[2:]))
+    header = op.Header(key=key, fingerprint=fingerprint, token=caller.tenant, grants=grants, by=by)
+    signed: Operation = op.replace_header(operation, header)
     return signed

@@ -8,12 +8,10 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import MAX_NUMBER, PLAIN_TASK
+from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol.requests import Builder, check_value
 
-# Twice as fast as calling a named tuple's class, and needed once or twice per request (scripts/bench, text).
-_new: Final = tuple.__new__
 _CLAIMS_CACHED: Final = 256  # a worker sends the same ``deq`` again and again
 
 # TaskQ's own error texts, which the text server and the TaskQ dialect send word for word.
@@ -29,26 +27,10 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
     """
     check_queue(queue)
     check_value(body, service.limits)
-    fields = (
-        queue,
-        service.new_id(),
-        op.KEEP,  # arrival: now
-        0,  # ms
-        body,
-        op.BYTES,
-        0,  # attempt
-        0,  # priority
-        "",  # err
-        True,  # serial: the task gets an integer id
-        True,  # is_new_id
-        "",  # group
-        (),  # optional
-        PLAIN_TASK,
-        (),  # options
+    insert = op.Insert(
+        queue=queue, id=service.new_id(), value=body, encoding=op.BYTES, serial=True, is_new_id=True
     )
-    insert = _new(op.Insert, fields)
-    # No header, and no other parts.
-    return _new(op.Modify, (op.MODIFY, (), op.ANONYMOUS, (insert,), (), (), (), ()))
+    return op.Modify(kind=op.MODIFY, header=(), claimant=op.ANONYMOUS, inserts=(insert,))
 
 
 @lru_cache(_CLAIMS_CACHED)
@@ -65,4 +47,6 @@ def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.S
     # The log cannot store larger numbers. Clamping is safe, because no task has so large an id.
     if serial > MAX_NUMBER:  # noqa: PLR1730 - a call of min costs as much as the rest
         serial = MAX_NUMBER
-    return _new(dialect.Settle, (dialect.SETTLE, (), action, queue, serial, delay_ms))
+    return dialect.Settle(
+        kind=dialect.SETTLE, header=(), action=action, queue=queue, serial=serial, ms=delay_ms
+    )

@@ -13,7 +13,7 @@ only names the sender for events. Two requests with one key that differ only in 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import blake2b
-from typing import Any, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from msgspec import UNSET, Raw, UnsetType, json, msgpack
 
@@ -42,11 +42,9 @@ from raftq_cluster.service.protocol.jobs import completions_as_changes
 from raftq_cluster.service.protocol.task_logs import log_parts_of, result_of, status_of
 from raftq_cluster.service.refusals import Refusal, over_limit
 
-# ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
-_new: Final = tuple.__new__
 _FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
 _NO_CHANGE_OPTIONS: Final = op.ChangeOptions()
-T = TypeVar("T")
+T = TypeVar("T", bound=Operation)
 
 
 class Builder(Protocol):
@@ -110,7 +108,7 @@ def modify_of(service: Builder, document: wire.ModifyRequest, fmt: Format) -> op
         draft = draft._replace(more=log_parts_of(document, limits, fmt)._replace(docs=doc_parts))
     if not (key or by or doc_part_count):
         return draft
-    header = _new(op.Header, (key, fingerprint_of(key, draft), "", None, by, ()))
+    header = op.Header(key=key, fingerprint=fingerprint_of(key, draft), by=by)
     return with_ids(service, draft, header if key or by else ())
 
 
@@ -160,8 +158,15 @@ def _draft_of(
     depends = []
     if document.depends:
         depends = [op.Depend(*target) for target in _targets(document.depends, "depends")]
-    fields = (op.MODIFY, (), document.claimant, inserts, changes, deletes, depends, ())
-    return _new(op.Modify, fields)
+    return op.Modify(
+        kind=op.MODIFY,
+        header=(),
+        claimant=document.claimant,
+        inserts=inserts,
+        changes=changes,
+        deletes=deletes,
+        depends=depends,
+    )
 
 
 def _deletes_of(documents: Sequence[wire.Delete], fmt: Format) -> list[op.Delete]:
@@ -175,7 +180,7 @@ def _deletes_of(documents: Sequence[wire.Delete], fmt: Format) -> list[op.Delete
                 seen=none_if_unset(document.seen),
                 force=document.force,
             )
-        deletes.append(_new(op.Delete, (document.id, document.version, options)))
+        deletes.append(op.Delete(id=document.id, version=document.version, options=options))
     return deletes
 
 
@@ -204,7 +209,16 @@ def with_ids(service: Builder, draft: op.Modify, header: HeaderTuple) -> op.Modi
             one if one.id else one._replace(id=service.new_id()) for one in parts.inserts
         ]
         more = op.More(*more)._replace(docs=parts._replace(inserts=doc_inserts))
-    return _new(op.Modify, (op.MODIFY, header, claimant, inserts, changes, deletes, depends, more))
+    return op.Modify(
+        kind=op.MODIFY,
+        header=header,
+        claimant=claimant,
+        inserts=inserts,
+        changes=changes,
+        deletes=deletes,
+        depends=depends,
+        more=more,
+    )
 
 
 def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Format) -> op.ClaimDocs:
@@ -291,24 +305,24 @@ def _insert_of(
     value, encoding = value_of(document.value, document.value_b64, "", limits, fmt)
     check_err(document.err, limits)
     check_group(document.group)
-    fields = (
-        document.queue,
-        id_ or generated_id,
-        arrival,
-        ms,
-        value or b"",
-        encoding,
-        document.attempt,
-        document.priority,
-        document.err,
-        False,  # serial: the task gets no integer id
-        bool(generated_id),  # is_new_id
-        document.group,
-        _optional_fields_of(document, limits),
-        wire.KINDS.index(document.kind),
-        _insert_options_of(document) if document.after or document.key or document.parent else (),
+    return op.Insert(
+        queue=document.queue,
+        id=id_ or generated_id,
+        arrival=arrival,
+        ms=ms,
+        value=value or b"",
+        encoding=encoding,
+        attempt=document.attempt,
+        priority=document.priority,
+        err=document.err,
+        is_new_id=bool(generated_id),
+        group=document.group,
+        optional=_optional_fields_of(document, limits),
+        kind=wire.KINDS.index(document.kind),
+        options=_insert_options_of(document)
+        if document.after or document.key or document.parent
+        else (),
     )
-    return _new(op.Insert, fields)
 
 
 def _insert_options_of(document: wire.Insert) -> op.InsertOptions:
@@ -419,7 +433,7 @@ def _arrival_of(
 
 
 def _targets(documents: Iterable[wire.Target], path: str) -> list[op.Target]:
-    targets = [_new(op.Target, (document.id, document.version)) for document in documents]
+    targets = [op.Target(id=document.id, version=document.version) for document in documents]
     check_ids([target[0] for target in targets], path)
     return targets
 
@@ -428,9 +442,9 @@ def _with_key(key: str, operation: T) -> T:
     """Return an operation with a header that has this idempotency key and its fingerprint. Without a key it needs none."""
     if not key:
         return operation
-    fields: Any = operation
-    header = _new(op.Header, (key, fingerprint_of(key, fields), "", None, "", ()))
-    keyed: T = _new(type(fields), (fields[0], header, *fields[2:]))
+    keyed: T = op.replace_header(
+        operation, op.Header(key=key, fingerprint=fingerprint_of(key, operation))
+    )
     return keyed
 
 

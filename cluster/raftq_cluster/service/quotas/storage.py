@@ -33,7 +33,6 @@ WARNING_MS: Final = 60_000  # how long the node warns after an operation has met
 MIN_KEY_BYTES: Final = 256 * 2**20  # memory that idempotency keys may take on any node
 # With more caps than this, an operation carries only those of the prefixes that it writes.
 MAX_CAPS_SENT: Final = 4
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 class StorageQuotas:
@@ -108,8 +107,8 @@ class StorageQuotas:
             ceilings = Ceilings(max_key_bytes)
         else:
             return operation  # type: ignore[no-any-return] # any operation
-        header = _new(op.Header, (*header[:-1], ceilings))
-        return _new(type(operation), (operation[0], header, *operation[2:]))  # type: ignore[no-any-return] # likewise
+        header = header._replace(ceilings=ceilings)
+        return op.replace_header(operation, header)  # type: ignore[no-any-return] # likewise
 
     def _caps_for(self, operation: op.Operation) -> tuple[list[PrefixCap], list[str] | None]:
         """Return ``Ceilings.caps`` and ``prefixes``. A task whose insert is still in flight may be in any prefix."""

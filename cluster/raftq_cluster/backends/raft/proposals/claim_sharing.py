@@ -29,6 +29,7 @@ from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.operations import CLAIM, Claim
 from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.core.positions import KIND
 
 _log: Final = logging.getLogger(__name__)
 
@@ -139,7 +140,7 @@ class ClaimSharing:
             except CodecError as error:
                 _log.error("%s sent an invalid waiting claim: %s", peer, error)
                 return
-            kinds = [operation[0] for operation in operations]
+            kinds = [operation[KIND] for operation in operations]
             if kinds != [CLAIM]:  # anything but a single claim is ignored
                 return
             claim = Claim._make(operations[0])

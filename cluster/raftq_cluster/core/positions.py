@@ -1,0 +1,63 @@
+"""Name the positions of fields, for code that reads a decoded operation, which consists of plain tuples.
+
+``INSERT_QUEUE`` is the position of ``Insert.queue``. They are literals, so that mypy knows the type of each field and
+mypyc inlines them. A test compares them with the classes.
+"""
+
+from typing import Final
+
+KIND: Final = 0  # of every operation
+HEADER: Final = 1  # of every operation of a client
+
+APPEND_ID: Final = 0
+
+CHANGE_ID: Final = 0
+CHANGE_VERSION: Final = 1
+CHANGE_QUEUE: Final = 2
+CHANGE_VALUE: Final = 5
+CHANGE_ERR: Final = 9
+CHANGE_OPTIONS: Final = 12
+
+CHANGE_SETTINGS_FIELDS: Final = 2
+CHANGE_SETTINGS_SETTINGS: Final = 3
+
+CLAIM_QUEUES: Final = 3
+CLAIM_LIMIT: Final = 5
+
+CLAIM_DOCS_SETS: Final = 3
+
+DELETE_ID: Final = 0
+DELETE_OPTIONS: Final = 2
+
+EMIT_ID: Final = 0
+
+FORGET_KEYS: Final = 2
+
+HEADER_KEY: Final = 0
+
+IMPORT_RECORDS: Final = 4
+
+INSERT_QUEUE: Final = 0
+INSERT_ID: Final = 1
+INSERT_ARRIVAL: Final = 2
+INSERT_MS: Final = 3
+INSERT_OPTIONAL: Final = 12
+INSERT_OPTIONS: Final = 14
+
+INSERT_COMMITTED_INSERTS: Final = 1
+
+MODIFY_INSERTS: Final = 3
+MODIFY_CHANGES: Final = 4
+MODIFY_DEPENDS: Final = 6
+MODIFY_MORE: Final = 7
+
+POST_ID: Final = 0
+
+SKIP_SERIALS_SKIPPED: Final = 1
+
+TASK_ROW_VERSION: Final = 1
+TASK_ROW_AT: Final = 3
+TASK_ROW_VALUE: Final = 4
+TASK_ROW_SERIAL: Final = 13
+
+TRIM_ID: Final = 0
