@@ -26,7 +26,7 @@ from typing import (
 )
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client, arun_on, run_on
+from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
 from raftq.jobs.config import JobOptions, WorkflowOptions, config_of
@@ -139,12 +139,12 @@ class App(MigrationHints):
         self.path = path.rstrip("/")
         self.functions: dict[str, JobFunction[..., Any]] = {}
         """The job functions, by the names of their queues."""
-        self.middlewares: list[Middleware] = []
-        self.around_enqueue: AroundEnqueue = _untraced
+        self._middlewares: list[Middleware] = []
+        self._around_enqueue: AroundEnqueue = _untraced
         """A tracing hook. It gets a job and its insert, and returns a context manager that wraps the enqueue."""
-        self.in_memory: InMemory | None = None
+        self._in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
-        self.nodes = url
+        self._nodes = url
         """The ``url`` argument. None means ``RAFTQ_URL``, or a node on this machine."""
         self._timeout_s = duration_s(timeout)
         self._lock = threading.RLock()  # so that only one thread creates the client
@@ -153,12 +153,12 @@ class App(MigrationHints):
     @property
     def client(self) -> Client:
         """The client that enqueues jobs. Unless one was passed in, it is created on first use."""
-        if (in_memory := self.in_memory) is not None:
+        if (in_memory := self._in_memory) is not None:
             return in_memory.client
         with self._lock:
             if self._client is None:
-                assert not isinstance(self.nodes, Client)
-                self._client = Client(self.nodes, timeout=self._timeout_s)
+                assert not isinstance(self._nodes, Client)
+                self._client = Client(self._nodes, timeout=self._timeout_s)
             return self._client
 
     @client.setter
@@ -230,7 +230,7 @@ class App(MigrationHints):
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
         job_function: JobFunction[..., Any] = function_class(self, function, queue, config)
         if config.keep_ms is not None:  # otherwise results are dropped, so any type will do
-            job_function.arguments.check_result()
+            job_function._arguments.check_result()
         if config.schedule is not None:
             _check_needs_no_arguments(job_function)
         self.functions[queue] = job_function
@@ -299,7 +299,7 @@ class App(MigrationHints):
         """
         if not is_async_middleware(function):
             _check_generator(function, "middleware")
-        self.middlewares.append(function)
+        self._middlewares.append(function)
         return function
 
     @overload
@@ -327,7 +327,7 @@ class App(MigrationHints):
         """
         if isinstance(client := options.get("client"), Client):
             for app in (self, *others):
-                adopt_client(app, client)
+                app._adopt_client(client)
         return worker_of([self, *others], **options)
 
     def batch(self) -> Batch:
@@ -364,7 +364,7 @@ class App(MigrationHints):
         for function in self.functions.values():
             cursor = None
             while cursor != "":
-                jobs, cursor = run_on(self.client, partial(_page_of_jobs, function, state, cursor))
+                jobs, cursor = self.client._run(partial(_page_of_jobs, function, state, cursor))
                 yield from jobs
 
     async def ajobs(self, state: State | None = None) -> AsyncIterator[Job[Any]]:
@@ -372,8 +372,8 @@ class App(MigrationHints):
         for function in self.functions.values():
             cursor = None
             while cursor != "":
-                jobs, cursor = await arun_on(
-                    self.client, partial(_page_of_jobs, function, state, cursor)
+                jobs, cursor = await self.client._arun(
+                    partial(_page_of_jobs, function, state, cursor)
                 )
                 for job in jobs:
                     yield job
@@ -384,11 +384,11 @@ class App(MigrationHints):
         Raises:
             JobNotFound: the app has no such job, or the job was deleted after it had finished.
         """
-        return run_on(self.client, partial(self._find, id_))
+        return self.client._run(partial(self._find, id_))
 
     async def afind(self, id_: str, /) -> Job[Any]:
         """The same as :meth:`find`, for ``async`` programs."""
-        return await arun_on(self.client, partial(self._find, id_))
+        return await self.client._arun(partial(self._find, id_))
 
     async def _find(self, id_: str, client: AsyncClient) -> Job[Any]:
         with suppress(NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
@@ -404,7 +404,7 @@ class App(MigrationHints):
     def _adopt_client(self, client: Client) -> None:
         """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
         with self._lock:
-            if self._client is None and self.nodes is None and self.in_memory is None:
+            if self._client is None and self._nodes is None and self._in_memory is None:
                 self._client = client
 
 
@@ -420,11 +420,8 @@ async def _page_of_jobs(
         queue=function.queue, state=state or "", cursor=cursor or "", omit_values=True
     )
     return [
-        function.handle_class(function, task.id, key=task.key) for task in page.tasks
+        function._handle_class(function, task.id, key=task.key) for task in page.tasks
     ], page.next
-
-
-adopt_client: Final = App._adopt_client  # noqa: SLF001 - for the command line; not public
 
 
 def _reserved_role(queue: str) -> str:
@@ -438,7 +435,7 @@ def _reserved_role(queue: str) -> str:
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:
     try:
-        function.arguments.encode((), {}, encode_custom, decode_custom)
+        function._arguments.encode((), {}, encode_custom, decode_custom)
     except TypeError as error:
         raise TypeError(
             f"{error}. A schedule passes no arguments: write a job without parameters that calls {function.name}"

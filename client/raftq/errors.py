@@ -24,7 +24,7 @@ class RaftqError(Exception):
     # Whether this error proves that no earlier attempt of the call was applied either (see
     # ``transport/failed_attempts.py``). It does if the node has checked the idempotency key, or would have refused
     # every attempt alike. ``PermissionDenied`` does not, because the token may have been valid for an earlier attempt.
-    definitive: ClassVar[bool] = False
+    _definitive: ClassVar[bool] = False
 
     def __init__(self, detail: str = "", *, code: str = "") -> None:
         super().__init__(detail or (type(self).__doc__ or "").partition("\n")[0])
@@ -56,28 +56,28 @@ class InvalidRequest(RaftqError, ValueError):  # noqa: N818 - public name
     """The request has an invalid field or value."""
 
     code = "invalid"
-    definitive = True
+    _definitive = True
 
 
 class NotFound(RaftqError, LookupError):  # noqa: N818 - public name
     """There is no such task, or no such node."""
 
     code = "task_not_found"
-    definitive = True
+    _definitive = True
 
 
 class ChangeRefused(RaftqError):  # noqa: N818 - public name
     """The membership change was refused."""
 
     code = "change_refused"
-    definitive = True
+    _definitive = True
 
 
 class ImportRefused(RaftqError):  # noqa: N818 - public name
     """The file cannot be imported into this store."""
 
     code = "import_refused"
-    definitive = True
+    _definitive = True
 
 
 class CursorExpired(RaftqError):  # noqa: N818 - public name
@@ -95,7 +95,7 @@ class DependencyError(RaftqError):
     """
 
     code = "dependency"
-    definitive = True
+    _definitive = True
 
     def __init__(
         self, detail: str = "", *, code: str = "", failed: Sequence["FailedPart"] = ()
@@ -112,7 +112,7 @@ class TooLarge(RaftqError, ValueError):  # noqa: N818 - public name
     """A size limit is exceeded. ``limit_name`` and ``limit`` say which."""
 
     code = "too_large"
-    definitive = True
+    _definitive = True
 
 
 class PermissionDenied(RaftqError):  # noqa: N818 - public name

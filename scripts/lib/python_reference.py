@@ -1,6 +1,6 @@
 """Writes the body of ``docs/reference/python.md``: each exported name, and the methods and fields of each class.
 
-A member is public unless its name begins with an underscore or is listed in ``INTERNAL``. So a new member appears in
+A member is public unless its name begins with an underscore. So a new member appears in
 the reference without a change here. Fields and types are read from the source, because Python discards the docstrings
 of attributes, and prints type hints differently in each version.
 """
@@ -19,30 +19,6 @@ import raftq
 import raftq.postgres
 import raftq.testing
 import raftq.types
-
-INTERNAL: Final = {
-    "App": "around_enqueue in_memory middlewares nodes",
-    "AsyncClient": "send_action send_modification",
-    "AsyncFlow": "like",
-    "Batch": "add",
-    "Client": "destination open_async send_action send_modification",
-    "Context": "call change_status latest_status latest_value new_stream on_id_conflict stream_writer streams value_to_write",
-    "Credentials": "secret with_defaults",
-    "CurrentJob": "header store",
-    "Job": "cancel_with dependencies is_by_key is_in_batch repeats known_id look_up",
-    "JobFunction": "arguments check_has_no_options config handle_class has_option is_workflow keep_ms prepare",
-    "MemoryQueue": "call is_busy next_arrival_ms",
-    "Pending": "future",
-    "RaftqError": "definitive",
-    "Reject": "reason_code",
-    "Schedule": "next_ms",
-    "Snooze": "value",
-    "StopFlag": "set was_seen",
-    "StreamEvent": "of",
-    "Worker": "active_runs background deadlines handle is_blocked is_interrupted isolation last_error on_blocked on_start services",
-    "Workflow": "body check_journal register",
-}
-"""By class and for its subclasses, the members that only raftq's own modules use."""
 
 _FIRST: Final = (
     "App JobFunction Job Status current_job CurrentJob Workflow AsyncFlow Flow WorkflowHandle WorkflowReport"
@@ -69,13 +45,6 @@ def exports() -> dict[str, Any]:
         for module in (raftq, raftq.postgres, raftq.testing, raftq.types)
         for name in sorted(module.__all__)
     }
-
-
-def is_public(cls: type, name: str) -> bool:
-    """Return whether a member of a class is meant for users."""
-    return not name.startswith("_") and not any(
-        name in INTERNAL.get(base.__name__, "").split() for base in cls.__mro__
-    )
 
 
 def lines() -> Iterator[str]:
@@ -150,7 +119,7 @@ def _own_classes(cls: type) -> list[type]:
 
 def _methods(cls: type) -> dict[str, Any]:
     """Return the public methods and properties in the order of the source."""
-    names = [name for base in _own_classes(cls) for name in vars(base) if is_public(cls, name)]
+    names = [name for base in _own_classes(cls) for name in vars(base) if not name.startswith("_")]
     members = {name: inspect.getattr_static(cls, name) for name in names}
     return {name: it for name, it in members.items() if inspect.isfunction(function_of(it))}
 
@@ -166,7 +135,7 @@ def _fields(cls: type) -> dict[str, str]:
         for block in (body, *inits):
             for statement, following in pairwise([*block, ast.Pass()]):
                 name = _assigned(statement, prefix="" if block is body else "self.")
-                if name and is_public(cls, name):
+                if name and not name.startswith("_"):
                     items.setdefault(name, _field(name, statement, following, base.__module__))
     return {name: item for name, item in items.items() if name not in _methods(cls)}
 

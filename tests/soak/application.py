@@ -90,7 +90,7 @@ async def notify(item: str, payload: str) -> None:
 
 async def tick() -> None:
     job = raftq.current_job()
-    _store_receipt(due_ms=job.header[FIRST_DUE], claimed_ms=job.task.modified)
+    _store_receipt(due_ms=job._header[FIRST_DUE], claimed_ms=job.task.modified)
 
 
 def _step(item: str, step: str, *inputs: str) -> str:

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
-from python_reference import INTERNAL, exports, function_of, is_public
+from python_reference import exports, function_of
 from reference_pages import DOCS
 
 EXPORTS = exports()
@@ -23,7 +23,7 @@ def members(value: Any) -> set[str]:
 
 
 def public_members(value: Any) -> list[str]:
-    return sorted(name for name in members(value) if is_public(value, name))
+    return sorted(name for name in members(value) if not name.startswith("_"))
 
 
 def sections() -> dict[str, str]:
@@ -85,15 +85,4 @@ def test_raftq_exports_every_type_that_public_members_return():
         for cls in classes_in(hint)
         if cls not in EXPORTS.values()
     }
-    assert missing == {}, "export these from raftq.types, or list the member in INTERNAL"
-
-
-def test_internal_members_exist():
-    classes = {base for value in EXPORTS.values() for base in getattr(value, "__mro__", ())}
-    existing = {
-        (cls.__name__, member)
-        for cls in classes
-        for member in (*members(cls), *attributes_of_instances(cls))
-    }
-    listed = {(name, member) for name, text in INTERNAL.items() for member in text.split()}
-    assert listed - existing == set()
+    assert missing == {}, "export these from raftq.types, or give the member an underscore"

@@ -148,7 +148,7 @@ class DisturbedRun(Run):
         if number == WORKFLOWS:
             return
         key = random.choice("aaab") if "reruns" in self._incidents else ""
-        _, insert = self.world.workflow.prepare((self.program.root.parts[number].label,), {})
+        _, insert = self.world.workflow._prepare((self.program.root.parts[number].label,), {})
         id_ = f"order-{number}-{self.counts['restores']}"
         insert = replace(
             insert, id=id_, key=key, if_key_exists="replace", group=random.choice("ggh")

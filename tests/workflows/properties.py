@@ -174,7 +174,7 @@ def check_replay(path: Path) -> Counter[str]:
         seed, version, outcome, entries = json.loads(line)
         program = generate(seed)._replace(hides_labels=False)
         app_of(program, world := World(program))
-        machine = Machine(world.workflow.body)
+        machine = Machine(world.workflow._body)
         try:
             machine.replay([decode_entry(json.dumps(entry)) for entry in entries])
             assert machine.is_over(), seed

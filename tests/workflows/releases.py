@@ -229,7 +229,7 @@ class Deploys:
     def _mismatch(self, number: int, task: raftq.Task, journal: list[wire.Entry]) -> str:
         workflow: Any = self._app(number).functions[QUEUE]
         try:
-            workflow.check_journal(journal, task)
+            workflow._check_journal(journal, task)
         except CodeChanged as error:
             return str(error)
         return ""

@@ -70,7 +70,7 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
             # context is never detached, because each run has its own context variables.
             attach(trace.set_span_in_context(NonRecordingSpan(span_context)))
 
-    app.around_enqueue = send
+    app._around_enqueue = send
 
 
 @contextmanager

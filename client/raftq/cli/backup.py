@@ -43,7 +43,7 @@ def resolve_nodes(invocation: Invocation) -> tuple[Credentials, list[Address]]:
     names = ("token_file", "ca", "cert", "key")
     files = {name: getattr(invocation, name) for name in names}
     _, token_in_url = split_secret(url)
-    credentials = Credentials(**files).with_defaults(token_in_url)
+    credentials = Credentials(**files)._with_defaults(token_in_url)
 
     def cluster() -> "ClusterReply":
         with invocation.client() as client:

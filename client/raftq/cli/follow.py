@@ -5,7 +5,6 @@ import click
 from raftq import Client, StreamEvent
 from raftq.cli.invocation import Invocation
 from raftq.cli.output import json_text
-from raftq.client.sync_client import run_on
 from raftq.jobs.streams import StreamReader
 from raftq.wire.printable import printable
 
@@ -15,7 +14,7 @@ def follow(invocation: Invocation, client: Client, id_: str) -> bool:
     reader, is_in_line = StreamReader(id_, 0), False
     steps_with_output = set[str]()
     while True:
-        for event in run_on(client, reader.read):
+        for event in client._run(reader.read):
             if event.type == "chunk":
                 steps_with_output.add(event.step)
             elif event.type == "retry" and invocation.printer.is_table:

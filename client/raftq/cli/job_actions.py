@@ -43,7 +43,7 @@ class Tally:
         ids, cursor = request.ids, ""
         while True:
             request.ids, ids, request.cursor = ids[:MAX_IDS], ids[MAX_IDS:], cursor
-            reply = client.send_action(request)
+            reply = client._send_action(request)
             self.before, cursor = reply.before or 0, reply.next or ""
             for result in reply.results:
                 self._add(result, is_named=bool(request.ids))

@@ -12,12 +12,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq import AsyncClient, Client, Task
-from raftq.app import adopt_client
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under
 from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.client.async_client import FIRST
-from raftq.client.sync_client import run_on
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
@@ -48,7 +46,7 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     with client_for_apps(apps, invocation) as client:
         for app in apps:
             # As in a worker, an app that names no nodes uses this client.
-            adopt_client(app, client)
+            app._adopt_client(client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         # Ask the cluster, because it may have jobs of functions that the new code lacks. A nested app, such
         # as /shop/admin, counts as a part of /shop, so ``modules`` must include it.
@@ -81,7 +79,7 @@ def _replay_queue(
     cannot_continue = {}
     for tasks in _unfinished(client, queue):
         has_journals = isinstance(function, Workflow)
-        journals = run_on(client, partial(_journals, tasks)) if has_journals else {}
+        journals = client._run(partial(_journals, tasks)) if has_journals else {}
         for task in tasks:
             if why := _mismatch(client, functions, task, journals.get(task.id, [])):
                 is_dead = task.queue != queue
@@ -124,14 +122,14 @@ def _mismatch(client: Client, functions: Functions, task: Task, journal: list[En
 
     try:
         if isinstance(function, Workflow):
-            resumed = function.check_journal(journal, task)
+            resumed = function._check_journal(journal, task)
         else:
             refuse_workflow(function, task)
-            function.arguments.decode(task.value, decode)
+            function._arguments.decode(task.value, decode)
     except (CodeChanged, TypeError) as error:
         return str(error)
     for child in [it for id_ in resumed for it in client.tasks(id=id_)]:
-        entries = run_on(client, partial(read_journal, id_=child.id))
+        entries = client._run(partial(read_journal, id_=child.id))
         if why := _mismatch(client, functions, child, entries):
             return f"in its child {child.id}, {why}"
     return ""

@@ -286,7 +286,7 @@ class AsyncClient:
         add_log_parts(request, max_bytes, appends, trims, posts)
         add_emits(request, emits)
         known = [change.task for change in changes]
-        return await self.send_modification(request, idempotency_key, known)
+        return await self._send_modification(request, idempotency_key, known)
 
     async def renew(
         self,
@@ -456,7 +456,7 @@ class AsyncClient:
         reply = await self._calls.wait(
             "stream", request, StreamReply, duration_ms(wait), lambda reply: bool(reply.events)
         )
-        return [StreamEvent.of(event) for event in reply.events]
+        return [StreamEvent._of(event) for event in reply.events]
 
     async def time(self) -> int:
         """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""
@@ -1000,7 +1000,7 @@ class AsyncClient:
         while len(inserted) < len(wire_inserts):
             batch = _next_batch(wire_inserts, len(inserted))
             request = documents.ModifyRequest(claimant=self.claimant, inserts=batch)
-            inserted += (await self.send_modification(request)).inserted
+            inserted += (await self._send_modification(request)).inserted
         return inserted
 
     async def delete(self, *tasks: Task | Target | Delete) -> None:
@@ -1138,7 +1138,7 @@ class AsyncClient:
         error_class = NotFound if problems[0].outcome == "not_found" else InvalidRequest
         raise error_class(problems[0].detail + others)
 
-    async def send_action(
+    async def _send_action(
         self, request: job_api.CancelRequest | job_api.RequeueRequest
     ) -> job_api.ActionReply:
         """Send one request to cancel or requeue, with any of its fields. With a filter, the reply is one page."""
@@ -1151,7 +1151,7 @@ class AsyncClient:
     ) -> list[job_api.ActionResult]:
         results: list[job_api.ActionResult] = []
         while True:
-            reply = await self.send_action(request)
+            reply = await self._send_action(request)
             results += reply.results
             if not reply.next:
                 return results
@@ -1181,7 +1181,7 @@ class AsyncClient:
         """Return a new idempotency key, for a call that you may have to retry."""
         return self._calls.new_key()
 
-    async def send_modification(
+    async def _send_modification(
         self,
         request: documents.ModifyRequest,
         idempotency_key: str = "",

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import FIRST, ErrorFilter, modify_skipping_conflicts
-from raftq.client.sync_client import Client, run_on
+from raftq.client.sync_client import Client
 from raftq.model.tasks import Task, has_lease
 
 _ANY_ERROR: Final = ErrorFilter()
@@ -50,7 +50,7 @@ def delete_unclaimed(
     deleted = 0
     for tasks in unclaimed(client, queue, errors):
         deletes = [task.delete(force=force) for task in tasks[: limit - deleted]]
-        deleted += run_on(client, partial(modify_skipping_conflicts, deletes=deletes))
+        deleted += client._run(partial(modify_skipping_conflicts, deletes=deletes))
         if deleted >= limit:
             break
     return deleted
@@ -65,7 +65,7 @@ def move_unclaimed(client: Client, queue: str, to: str, *, force: bool = False) 
         changes = [
             task.change(queue=to, err="", force=force) for task in tasks if task.created <= began_at
         ]
-        moved += run_on(client, partial(modify_skipping_conflicts, changes=changes))
+        moved += client._run(partial(modify_skipping_conflicts, changes=changes))
     return moved
 
 

@@ -80,9 +80,9 @@ class Client:
                 clock=clock,
             )
 
-        self.open_async: Callable[[], AsyncClient] = open_async
+        self._open_async: Callable[[], AsyncClient] = open_async
         """Return a new async client with the same arguments, for use in your own event loop."""
-        self.destination: Final[object] = transport or resolve_target(urls, credentials)
+        self._destination: Final[object] = transport or resolve_target(urls, credentials)
         """The nodes and credentials. Clients with an equal ``destination`` can send each other's calls."""
         self._needs_loop = transport is not None  # a custom transport may need an event loop
         self._client = open_async()
@@ -209,11 +209,11 @@ class Client:
         self._async_calls = set()
         self._lock = threading.Lock()
         self._loop_thread = None
-        self._client = self.open_async()
+        self._client = self._open_async()
 
     claim = _blocking(AsyncClient.claim)
     modify = _blocking(AsyncClient.modify)
-    send_modification = _blocking(AsyncClient.send_modification)
+    _send_modification = _blocking(AsyncClient._send_modification)
     renew = _blocking(AsyncClient.renew)
     queues = _blocking(AsyncClient.queues)
     tasks = _blocking(AsyncClient.tasks)
@@ -263,27 +263,10 @@ class Client:
     job_counts = _blocking(AsyncClient.job_counts)
     cancel = _blocking(AsyncClient.cancel)
     requeue = _blocking(AsyncClient.requeue)
-    send_action = _blocking(AsyncClient.send_action)
+    _send_action = _blocking(AsyncClient._send_action)
     move = _blocking(AsyncClient.move)
     peek = _blocking(AsyncClient.peek)
     wait_empty = _blocking(AsyncClient.wait_empty)
-
-
-# For raftq's other modules; not part of the public API.
-
-
-def run_on(client: Client, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-    """Run ``start(async_client)`` in the client's background thread, and return its result."""
-    return client._run(start)
-
-
-async def arun_on(client: Client, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-    """Like :func:`run_on`, without blocking the caller's event loop."""
-    return await client._arun(start)
-
-
-call_on: Final = Client._call
-acall_on: Final = Client._acall
 
 
 class _GreenletLoop(asyncio.SelectorEventLoop):

@@ -185,12 +185,12 @@ class RaftqBackend(BaseTaskBackend):
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
         function, job_args = self._prepare(task, args, kwargs)
-        job, insert = function.prepare(job_args, {})
+        job, insert = function._prepare(job_args, {})
         insert = replace(insert, headers={FUNCTION_HEADER: task.module_path})
-        result = self._build_result(job.known_id, job_args)
+        result = self._build_result(job._known_id, job_args)
 
         def send() -> None:
-            function._enqueue_prepared(job, insert)  # noqa: SLF001 - not for users
+            function._enqueue_prepared(job, insert)  # not for users
             task_enqueued.send_robust(type(self), task_result=result)
 
         if self.options.get("enqueue_on_commit", True):
@@ -256,7 +256,7 @@ class RaftqBackend(BaseTaskBackend):
         runs = list(header.runs)
         if state == "running" and not runs:  # the worker has not written the run yet
             runs = [(stored_job.modified, stored_job.claimant)]
-        positional, _keyword_only = function.arguments.decode(stored_job.value, decode_custom)
+        positional, _keyword_only = function._arguments.decode(stored_job.value, decode_custom)
         reference, args, kwargs = positional  # the parameters of ``_run``
         return self._build_result(
             stored_job.id,
@@ -305,7 +305,7 @@ class RaftqBackend(BaseTaskBackend):
         runs = [*read_header(current.task.value).runs, (self.app.client.clock.time_ms(), worker)]
         if len(runs) > MAX_RUNS:
             del runs[1]  # the first run stays, because it gives ``started_at``
-        current.store(RUNS, runs)
+        current._store(RUNS, runs)
         result = self._build_result(
             current.id, job_args, runs=runs, status=TaskResultStatus.RUNNING
         )

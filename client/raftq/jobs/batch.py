@@ -15,7 +15,7 @@ from contextvars import ContextVar, Token
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client, arun_on, run_on
+from raftq.client.sync_client import Client
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.definition import JobApp, inline_runner
@@ -45,19 +45,19 @@ class Batch:
         self._outer = current_batch.get()
         self._token = current_batch.set(self)
 
-    def add(self, job: Job[Any], insert: Insert) -> bool:
+    def _add(self, job: Job[Any], insert: Insert) -> bool:
         """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
 
         That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
         """
         app = job.function.app
-        if app is not self._app and app.client.destination != self._app.client.destination:
-            return self._outer is not None and self._outer.add(job, insert)
+        if app is not self._app and app.client._destination != self._app.client._destination:
+            return self._outer is not None and self._outer._add(job, insert)
         with self._lock:
             if self._pending is None:
                 return False
             self._pending.add(job, insert)
-            job.is_in_batch = True
+            job._is_in_batch = True
             return True
 
     def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
@@ -87,8 +87,8 @@ class Batch:
             return []  # ``is_in_batch`` stays set, so that the handles can say why their jobs are missing
         prepared = pending.prepared()
         for job, _ in prepared:
-            for handle in (job, *job.repeats):
-                handle.is_in_batch = False
+            for handle in (job, *job._repeats):
+                handle._is_in_batch = False
         return prepared
 
 
@@ -161,11 +161,11 @@ class _Unsent:
             PartialEnqueueError: a request has failed, and some jobs of the batch are enqueued or may be.
             RaftqError: no job is enqueued. After ``OutcomeUnknown``, either all jobs are enqueued or none.
         """
-        run_on(self._client(), self._send)
+        self._client()._run(self._send)
 
     async def asend(self) -> None:
         """The same as :meth:`send`, for ``async`` programs."""
-        await arun_on(self._client(), self._send)
+        await self._client()._arun(self._send)
 
     async def _send(self, client: AsyncClient) -> None:
         try:

@@ -36,7 +36,7 @@ class CurrentJob(MigrationHints):
         self.name = state.name
         """The name of the job's function."""
         self.queue = state.task.queue
-        self.header = state.header
+        self._header = state.header
         """The job's header: the fields stored beside the arguments, including those that this run has set."""
         self._state = state
 
@@ -76,7 +76,7 @@ class CurrentJob(MigrationHints):
             TypeError: the progress is not JSON-serializable.
             ValueError: the progress has more than 300 bytes. Use docs for more.
         """
-        return self.header.get(job_state.PROGRESS)
+        return self._header.get(job_state.PROGRESS)
 
     @progress.setter
     def progress(self, progress: object) -> None:
@@ -86,7 +86,7 @@ class CurrentJob(MigrationHints):
             raise ValueError(
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        self.store(job_state.PROGRESS, encoded)
+        self._store(job_state.PROGRESS, encoded)
 
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the job's output, which ``job.stream()`` reads. Any thread can call this; it never blocks.
@@ -142,12 +142,12 @@ class CurrentJob(MigrationHints):
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
             Reject: the follow-ups and other changes at the end of this job exceed 999 items or 3 MiB.
         """
-        if function.has_option("connection"):
+        if function._has_option("connection"):
             raise MisuseError(
                 "a follow-up cannot have connection=: it is part of this job's commit"
             )
-        job, insert = function.prepare(args, kwargs)
-        with function.app.around_enqueue(job, insert):
+        job, insert = function._prepare(args, kwargs)
+        with function.app._around_enqueue(job, insert):
             self._state.add_follow_up(job, insert)
         return job
 
@@ -157,7 +157,7 @@ class CurrentJob(MigrationHints):
 
     # --- for adapters ---------------------------------------------------------------------------
 
-    def store(self, name: str, value: object) -> None:
+    def _store(self, name: str, value: object) -> None:
         """Store a field in the job's header, where the next run finds it. For adapters.
 
         Let the field grow by less than 100 bytes, because the progress may take 300 of the 400 bytes by which

@@ -42,8 +42,8 @@ class JobApp(Protocol):
     """What jobs use of their app."""
 
     path: str
-    in_memory: InMemory | None
-    around_enqueue: Callable[[Any, Insert], AbstractContextManager[None]]
+    _in_memory: InMemory | None
+    _around_enqueue: Callable[[Any, Insert], AbstractContextManager[None]]
 
     @property
     def client(self) -> Client: ...
@@ -60,11 +60,11 @@ class JobDefinition(Protocol):
     name: str
     queue: str
     dead_letter_queue: str
-    config: JobConfig
-    arguments: Arguments
-    is_workflow: ClassVar[bool]
+    _config: JobConfig
+    _arguments: Arguments
+    _is_workflow: ClassVar[bool]
 
-    def keep_ms(self) -> int | None: ...
+    def _keep_ms(self) -> int | None: ...
 
 
 class RunningJob(Protocol):
@@ -91,4 +91,4 @@ active_run: Final = ContextVar[ActiveRun | None]("raftq_active_run", default=Non
 
 def inline_runner(app: JobApp) -> InlineRunner | None:
     """Return the runner of an app within ``app.inline()``, and otherwise None."""
-    return None if app.in_memory is None else app.in_memory.inline_runner
+    return None if app._in_memory is None else app._in_memory.inline_runner

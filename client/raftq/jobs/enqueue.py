@@ -38,22 +38,22 @@ class PendingJobs:
         """
         first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job
         if first is job:
-            self._by_id[job.known_id] = job, insert
+            self._by_id[job._known_id] = job, insert
             return
         if job.is_rerun:
-            if self._by_id.keys() & job.dependencies.keys():
+            if self._by_id.keys() & job._dependencies.keys():
                 self._move_behind_dependencies(first, job)
-            first.dependencies = job.dependencies
-            self._by_id[first.known_id] = first, replace(insert, id=first.known_id)
-        job.known_id, job.is_new = first.known_id, job.is_rerun
-        first.repeats.append(job)
+            first._dependencies = job._dependencies
+            self._by_id[first._known_id] = first, replace(insert, id=first._known_id)
+        job._known_id, job.is_new = first._known_id, job.is_rerun
+        first._repeats.append(job)
 
     def _move_behind_dependencies(self, replaced: Job[Any], rerun: Job[Any]) -> None:
-        moved = {replaced.known_id: None}  # an ordered set, with all its dependents
+        moved = {replaced._known_id: None}  # an ordered set, with all its dependents
         for id_, (job, _) in self._by_id.items():
-            if moved.keys() & job.dependencies.keys():
+            if moved.keys() & job._dependencies.keys():
                 moved[id_] = None
-        if moved.keys() & rerun.dependencies.keys():
+        if moved.keys() & rerun._dependencies.keys():
             raise ValueError(f"the rerun of {rerun.key!r} cannot wait for the job that it replaces")
         for id_ in moved:
             self._by_id[id_] = self._by_id.pop(id_)
@@ -68,23 +68,23 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 def record_outcome(job: Job[Any], inserted: Task) -> None:
     """Update a handle from the response to its insert."""
-    job.known_id, job.is_new = inserted.id, not inserted.duplicate
-    for repeat in job.repeats:
-        repeat.known_id = inserted.id
+    job._known_id, job.is_new = inserted.id, not inserted.duplicate
+    for repeat in job._repeats:
+        repeat._known_id = inserted.id
 
 
 async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
     """Find the ids of the jobs' dependencies that were given by key."""
     for job in jobs:
-        for dependency in job.dependencies.values():
-            await dependency.look_up(client, is_latest=True)
+        for dependency in job._dependencies.values():
+            await dependency._look_up(client, is_latest=True)
 
 
 def resolved(job: Job[Any], insert: Insert) -> Insert:
     """Return the insert with the current ids of the job's dependencies."""
-    if not job.dependencies:
+    if not job._dependencies:
         return insert
-    ids = {old: one.known_id for old, one in job.dependencies.items() if one.known_id != old}
+    ids = {old: one._known_id for old, one in job._dependencies.items() if one._known_id != old}
     if not ids:
         return insert
     header = job_state.header_of_value(insert.value)
@@ -102,7 +102,7 @@ def never_duplicate(insert: Insert) -> Insert:
 
 def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
     """Return the inserts for one request. It is refused if a job that another one depends on is a duplicate."""
-    awaited = {id_ for job, _ in prepared for id_ in job.dependencies}
+    awaited = {id_ for job, _ in prepared for id_ in job._dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
     return [never_duplicate(it) if it.key and it.id in awaited else it for it in inserts]
 

@@ -25,7 +25,6 @@ from typing import (
 )
 
 from raftq.client.calls import refuse_workflow_body
-from raftq.client.sync_client import acall_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.batch import current_batch
@@ -84,8 +83,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     _kind: ClassVar[str] = "a job function"
     _equivalents: ClassVar[Equivalents] = FUNCTION_EQUIVALENTS
-    is_workflow: ClassVar[bool] = False
-    handle_class: ClassVar[type[Job[Any]]] = Job
+    _is_workflow: ClassVar[bool] = False
+    _handle_class: ClassVar[type[Job[Any]]] = Job
     __qualname__: str
     __wrapped__: Callable[..., Any]
 
@@ -97,8 +96,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self.function = function
         self.queue = queue
         self.dead_letter_queue = dead_letter_queue(queue)
-        self.config = config
-        self.arguments = Arguments(function)
+        self._config = config
+        self._arguments = Arguments(function)
         self.name = queue.rpartition("/")[2]
         self._options: _Options = {}  # set by options(), for the jobs that this copy enqueues
 
@@ -161,7 +160,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         after = list(after)  # a generator can be read only once
         if not all(isinstance(job, Job) for job in after):
             raise TypeError(_AFTER_IS_A_LIST)
-        if priority and not (self.config.order == "priority" or self.is_workflow):
+        if priority and not (self._config.order == "priority" or self._is_workflow):
             refuse_options(["priority"], self.queue, 'write @app.job(order="priority")')
         options = {
             "key": key,
@@ -191,11 +190,11 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             copy._options.pop("at_ms", None)
         return copy
 
-    def has_option(self, name: str) -> bool:
+    def _has_option(self, name: str) -> bool:
         """Return whether :meth:`options` has set an option, such as ``key``, on this copy."""
         return name in self._options
 
-    def check_has_no_options(self, target: str, advice: str) -> None:
+    def _check_has_no_options(self, target: str, advice: str) -> None:
         """Raise TypeError if :meth:`options` has set any, because ``target`` enqueues nothing."""
         refuse_options(self._options, target, advice)
 
@@ -207,8 +206,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             Unavailable: no node responded within the app's ``timeout``. The job is not enqueued.
             OutcomeUnknown: the job may or may not be enqueued. If it has a ``key``, it is safe to retry.
         """
-        job, insert = self.prepare(args, kwargs)
-        with self.app.around_enqueue(job, insert):
+        job, insert = self._prepare(args, kwargs)
+        with self.app._around_enqueue(job, insert):
             sending = self._dispatch(job, insert, is_async=True)
             if sending is not None and isawaitable(sending):
                 await sending
@@ -218,10 +217,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """The same as :meth:`aenqueue`, for programs without an event loop."""
-        return self._enqueue_prepared(*self.prepare(args, kwargs))
+        return self._enqueue_prepared(*self._prepare(args, kwargs))
 
     def _enqueue_prepared(self, job: Job[R_co], insert: Insert) -> Job[R_co]:
-        with self.app.around_enqueue(job, insert):
+        with self.app._around_enqueue(job, insert):
             sending = self._dispatch(job, insert, is_async=False)
             if sending is not None and isawaitable(sending):
                 if iscoroutine(sending):
@@ -241,10 +240,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if not in_transaction and _try_defer(job, insert):
             return None
         if in_transaction and inline_runner(app) is None:
-            job.is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
+            job._is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
             return self._insert_in_transaction(insert)
-        return (acall_on if is_async else call_on)(
-            app.client, partial(send, job=job, insert=insert)
+        return (app.client._acall if is_async else app.client._call)(
+            partial(send, job=job, insert=insert)
         )
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
@@ -268,7 +267,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     # --- the task of a new job ------------------------------------------------------------------
 
-    def prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
+    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
         """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
         if is_worker_loading.get():
             raise MisuseError(
@@ -279,7 +278,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         value, parents = self._encode_arguments(args, kwargs)
         dependencies = parents
         if parents or "after" in options:
-            dependencies = parents | {job.known_id: job for job in options.get("after", ())}
+            dependencies = parents | {job._known_id: job for job in options.get("after", ())}
             _check_dependency_count(len(dependencies))
         if parents:
             value[HEADER] = value.get(HEADER, {}) | {job_state.JOBS: list(parents)}
@@ -288,15 +287,15 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
         if inline_runner(self.app) is not None and not _is_running(self.queue, key):
             at_ms = delay_s = None
-        job = self.handle_class(self, _new_id(), key=key, is_rerun=bool(options.get("rerun")))
-        job.dependencies = dependencies
+        job = self._handle_class(self, _new_id(), key=key, is_rerun=bool(options.get("rerun")))
+        job._dependencies = dependencies
         if job.is_rerun:
             self._check_rerun()
-        keep_ms, expires_ms = self.keep_ms(), options.get("expires_ms", self.config.expires_ms)
+        keep_ms, expires_ms = self._keep_ms(), options.get("expires_ms", self._config.expires_ms)
         insert = Insert(
             self.queue,
             value,
-            id=job.known_id,
+            id=job._known_id,
             at=at_ms,
             delay=delay_s,
             priority=options.get("priority", 0),
@@ -305,7 +304,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             after_needs=self._after_needs(has_parents=bool(parents)),
             key=key,
             if_key_exists="replace" if job.is_rerun else "replace_failed",
-            kind="workflow" if self.is_workflow else "job",
+            kind="workflow" if self._is_workflow else "job",
             expires=expires_ms / 1_000 if expires_ms else None,
             keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
         )
@@ -326,7 +325,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
         decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
         """
-        if (scalars := self.arguments.encode_scalars(args, kwargs)) is not None:
+        if (scalars := self._arguments.encode_scalars(args, kwargs)) is not None:
             return scalars, {}
         parents: dict[str, Job[Any]] = {}  # by id
         hinted: set[str] = set()
@@ -334,7 +333,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         def encode_hook(argument: Any) -> Any:
             if not isinstance(argument, Job):
                 return encode_custom(argument)
-            parents[argument.known_id] = argument
+            parents[argument._known_id] = argument
             return reference(argument)
 
         def decode_hook(type_: Any, argument: Any) -> Any:
@@ -345,7 +344,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             hinted.add(argument[JOB])
             return parents[argument[JOB]]
 
-        value = self.arguments.encode(args, kwargs, encode_hook, decode_hook)
+        value = self._arguments.encode(args, kwargs, encode_hook, decode_hook)
         if unhinted := parents.keys() - hinted:
             raise TypeError(
                 f"{parents[min(unhinted)]} is an argument of {self.name}, whose type hints do not mention a job: write"
@@ -357,14 +356,14 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Raise ValueError if ``rerun=True`` conflicts with other options."""
         if self._options.get("key") is None:
             raise ValueError("rerun= is for jobs with a key=")
-        if self.config.is_external:
+        if self._config.is_external:
             raise ValueError("rerun= is for jobs that workers of raftq run")
         if self._options.get("connection") is not None:
             raise ValueError("a job with rerun= cannot be part of your own transaction")
 
-    def keep_ms(self) -> int | None:
+    def _keep_ms(self) -> int | None:
         """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
-        return self._options.get("keep_ms", self.config.keep_ms)
+        return self._options.get("keep_ms", self._config.keep_ms)
 
     # --- keys and ids ---------------------------------------------------------------------------
 
@@ -375,9 +374,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting rerun.
         """
         if id is not None and key is None:
-            return self.handle_class(self, id)
+            return self._handle_class(self, id)
         if key is not None and id is None:
-            return self.handle_class(self, _new_id(), key=stored_key(key), is_by_key=True)
+            return self._handle_class(self, _new_id(), key=stored_key(key), is_by_key=True)
         raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
 
 
@@ -412,12 +411,12 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
     if (run := active_run.get()) is not None:
         current = run.state()
         if len(current.enqueued) < MAX_ENQUEUED_IDS:
-            current.enqueued.add(job.known_id)
+            current.enqueued.add(job._known_id)
         if _is_running(insert.queue, insert.key):
             current.add_follow_up(job, insert)
             return True
     batch = current_batch.get()
-    return batch is not None and batch.add(job, insert)
+    return batch is not None and batch._add(job, insert)
 
 
 def _is_running(queue: str, key: str) -> bool:
@@ -443,7 +442,7 @@ class SyncFunction(JobFunction[P, R_co]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Call the function directly, without enqueuing a job."""
-        self.check_has_no_options("a direct call", "call enqueue(…)")
+        self._check_has_no_options("a direct call", "call enqueue(…)")
         result: R_co = self.function(*args, **kwargs)
         return result
 
@@ -453,6 +452,6 @@ class AsyncFunction(JobFunction[P, R_co]):
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Call the function directly. This is an ``async def`` so that frameworks see that they must await it."""
-        self.check_has_no_options("a direct call", "call enqueue(…)")
+        self._check_has_no_options("a direct call", "call enqueue(…)")
         result: R_co = await self.function(*args, **kwargs)
         return result

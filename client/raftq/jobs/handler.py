@@ -10,7 +10,6 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from inspect import isasyncgenfunction, unwrap
 from typing import Any
 
-from raftq.client.sync_client import arun_on, run_on
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.definition import active_run
 from raftq.jobs.dependencies import aended_jobs, ended_jobs
@@ -70,16 +69,16 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
         raise _reason_of(error) from None
     run.set_result(result)
     if run.is_large:
-        await arun_on(function.app.client, run.check_result_size)
+        await function.app.client._arun(run.check_result_size)
 
 
 def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
     ids = run.parent_ids
     args, kwargs = run.decode_arguments(ended_jobs(function.app, ids) if ids else {})
-    result = context.call(function.function, *args, **kwargs)
+    result = context._call(function.function, *args, **kwargs)
     run.set_result(result)
     if run.is_large:
-        run_on(function.app.client, run.check_result_size)
+        function.app.client._run(run.check_result_size)
 
 
 @contextmanager

@@ -42,7 +42,7 @@ async def write_retention(client: AsyncClient, functions: Sequence[JobDefinition
     """
     rows: Sequence[Settings] | None = None
     for function in functions:
-        wanted = function.config.history_ms
+        wanted = function._config.history_ms
         if wanted is None:
             continue
         try:

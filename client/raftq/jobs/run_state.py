@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import change_document, delete_document, insert_document
-from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
 from raftq.jobs.definition import JobDefinition
@@ -109,7 +108,7 @@ class RunState:
         reason = only_error(error)
         if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
             return False
-        return self._function.config.is_final(reason, self.attempt)
+        return self._function._config.is_final(reason, self.attempt)
 
     def store(self, name: str, value: object) -> None:
         """Set a header field, and let the worker write it."""
@@ -121,11 +120,11 @@ class RunState:
 
     def emit(self, chunk: object) -> None:
         """Queue a chunk for the job's stream."""
-        self.context.stream_writer().own.emit(encode_chunk(chunk))
+        self.context._stream_writer().own.emit(encode_chunk(chunk))
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
-        if any(one.is_by_key for one in job.dependencies.values()):
+        if any(one._is_by_key for one in job._dependencies.values()):
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
             )
@@ -157,7 +156,9 @@ class RunState:
         self._ending = ending or Modification()
         if any(insert.key for _, insert in follow_ups):
             # The worker then calls ``on_id_conflict(task, error)``, and commits its result.
-            self.context.on_id_conflict = HandlerFunction(self._resolve, is_async=True, arguments=2)
+            self.context._on_id_conflict = HandlerFunction(
+                self._resolve, is_async=True, arguments=2
+            )
         return self._commit(follow_ups)
 
     def _commit(self, follow_ups: list[enqueue.PreparedJob]) -> Modification:
@@ -182,4 +183,4 @@ class RunState:
         The key of a follow-up is in use, and others need its id; see :func:`raftq.jobs.enqueue.inserts_of`.
         """
         ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
-        return self._commit(await arun_on(self._function.app.client, ask))
+        return self._commit(await self._function.app.client._arun(ask))

@@ -31,7 +31,7 @@ from raftq.worker.worker import Worker
 class WorkerApp(JobApp, Protocol):
     """What a worker uses of an app."""
 
-    middlewares: list[Middleware]
+    _middlewares: list[Middleware]
 
     @property
     def functions(self) -> Mapping[str, JobFunction[..., Any]]: ...
@@ -40,7 +40,7 @@ class WorkerApp(JobApp, Protocol):
 class _Workflow(Protocol):
     """What a worker uses of a function with ``is_workflow``, whose package is above this one."""
 
-    def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
+    def _register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
 
 
 def worker_of(
@@ -75,7 +75,7 @@ def worker_of(
         apps = [app for app in apps if not selected.isdisjoint(app.functions)]
     served = {function.queue: function for _, function in runnable}
     served |= {
-        queue: each for queue, each in _functions_of(apps).items() if each.config.is_external
+        queue: each for queue, each in _functions_of(apps).items() if each._config.is_external
     }
     schedules = ScheduleRunner(all_functions)
     queues = [function.queue for _, function in runnable]
@@ -91,16 +91,16 @@ def worker_of(
         )
     worker = Worker(client, *queues, *schedule_queues, **options)
     for queue in schedule_queues:
-        worker.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
+        worker._handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
     deploy_sync = DeploySync(served, schedules)
-    worker.on_start = deploy_sync.write
-    worker.background = deploy_sync.keep_updated
+    worker._on_start = deploy_sync.write
+    worker._background = deploy_sync.keep_updated
     for app, function in runnable:
-        if function.is_workflow:
-            cast(_Workflow, function).register(worker, app.middlewares)
+        if function._is_workflow:
+            cast(_Workflow, function)._register(worker, app._middlewares)
         else:
-            handler = handler_of(function, app.middlewares)
-            handle_jobs(worker, function, handler, function.config.backoff_s)
+            handler = handler_of(function, app._middlewares)
+            handle_jobs(worker, function, handler, function._config.backoff_s)
     return worker
 
 
@@ -110,7 +110,7 @@ def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFu
         (app, function)
         for app in apps
         for function in app.functions.values()
-        if not function.config.is_external
+        if not function._config.is_external
     ]
 
 
@@ -127,11 +127,11 @@ def _selected_queues(apps: Sequence[WorkerApp], names: Collection[str]) -> set[s
     for wanted in names:
         matches = [function for name, function in functions if wanted in (name, function.queue)]
         if not matches:
-            known = tuple(name for name, function in functions if not function.config.is_external)
+            known = tuple(name for name, function in functions if not function._config.is_external)
             raise InvalidRequest(
                 f"there is no job or workflow {wanted!r}; there are {abbreviate_queues(known)}"
             )
-        queues = {function.queue for function in matches if not function.config.is_external}
+        queues = {function.queue for function in matches if not function._config.is_external}
         if not queues:
             raise InvalidRequest(f"{wanted} is external, so no worker runs it")
         selected |= queues
@@ -143,18 +143,18 @@ def handle_jobs(
 ) -> None:
     """Register the handler and the retry policy of a function with a worker."""
     # The worker calls ``failed_value`` and ``replacement`` with the job's task.
-    worker.handle(
+    worker._handle(
         function.queue,
         handler,
-        attempts=function.config.attempts,
+        attempts=function._config.attempts,
         backoff=backoff_s,
-        retry_if=function.config.is_retryable,
+        retry_if=function._config.is_retryable,
         failed_value=job_state.failed_value,
         replacement=partial(
-            held_jobs.replacement, queue=function.queue, keep_ms=function.config.keep_ms
+            held_jobs.replacement, queue=function.queue, keep_ms=function._config.keep_ms
         ),
         failed_result=results.of_failure,
-        timeout=function.config.timeout_s,
+        timeout=function._config.timeout_s,
     )
 
 

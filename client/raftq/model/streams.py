@@ -27,7 +27,7 @@ class StreamEvent:
     _document: wire.StreamEvent = field(repr=False, compare=False)
 
     @classmethod
-    def of(cls, document: wire.StreamEvent) -> Self:
+    def _of(cls, document: wire.StreamEvent) -> Self:
         """Return the event for a document from a node."""
         return cls(
             type=document.type,

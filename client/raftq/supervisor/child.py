@@ -87,15 +87,15 @@ class SupervisedWorker:
 
     def watch(self, worker: Worker) -> None:
         """Send the heartbeats for this worker from now on, and retire it if one of its functions is blocked."""
-        on_start = worker.on_start
+        on_start = worker._on_start
 
         async def before_claims(client: AsyncClient) -> None:
             await _record_overruns(worker, self._deadlines.take_overruns())
             if on_start is not None:
                 await on_start(client)
 
-        worker.on_start, worker.deadlines = before_claims, self._deadlines
-        worker.on_blocked = lambda: self._retire(worker, "a function is blocked")
+        worker._on_start, worker._deadlines = before_claims, self._deadlines
+        worker._on_blocked = lambda: self._retire(worker, "a function is blocked")
         self._worker = worker
 
     def exit_if_blocked(self, code: int) -> None:
@@ -103,8 +103,8 @@ class SupervisedWorker:
 
         Python would wait for a thread pool of that function, which would keep working beside the task's next attempt.
         """
-        if self._worker is not None and self._worker.is_blocked:
-            atexit._run_exitfuncs()  # noqa: SLF001 - os._exit would skip the exit hooks
+        if self._worker is not None and self._worker._is_blocked:
+            atexit._run_exitfuncs()  # os._exit would skip the exit hooks
             sys.stdout.flush()
             os._exit(code)
 
@@ -138,15 +138,15 @@ class SupervisedWorker:
         """
         self._check_isolation(worker)
         if self._deadlines.is_executing() or not any(
-            run.is_past_deadline() for run in worker.active_runs
+            run.is_past_deadline() for run in worker._active_runs
         ):
-            is_set_aside = worker.is_blocked or self._has_isolated
+            is_set_aside = worker._is_blocked or self._has_isolated
             os.write(
                 self._pipe, SET_ASIDE if is_set_aside else HEARTBEATS.get(worker.state, WORKING)
             )
         if worker.state == "running" and (overruns := self._deadlines.take_overruns()):
             recording = _record_overruns(worker, overruns)
-            asyncio.run_coroutine_threadsafe(recording, worker.services.threads.loop)
+            asyncio.run_coroutine_threadsafe(recording, worker._services.threads.loop)
         if self._sources is not None and self._sources.have_changed():
             _log.info("a source file has changed: restarting")
             self._sources = None  # report the change only once
@@ -160,8 +160,8 @@ class SupervisedWorker:
             self._has_isolated = True
         elif self._has_isolated:
             self._retire(worker, "this process has run a task alone")
-        elif worker.isolation is not None:
-            self._suspect = worker.isolation.suspect
+        elif worker._isolation is not None:
+            self._suspect = worker._isolation.suspect
 
     def _retire(self, worker: Worker, reason: str) -> None:
         """Let the worker finish its tasks and exit. Its next heartbeat makes the supervisor start a successor."""
@@ -169,14 +169,14 @@ class SupervisedWorker:
             self._is_retiring = True
             _log.warning("%s; another one takes over, and this one finishes its tasks", reason)
             worker.stop_when_done()
-            for run in worker.active_runs if worker.is_blocked else ():
+            for run in worker._active_runs if worker._is_blocked else ():
                 # A workflow leaves after its running steps.
                 run.lease.context.is_worker_stopping = True
 
 
 async def _record_overruns(worker: Worker, overruns: list[Limit]) -> None:
     """Store the timeouts for which the supervisor has killed another worker, on behalf of that worker."""
-    services = worker.services
+    services = worker._services
     for id_ in dict.fromkeys(limit.task_id for limit in overruns):
         limits = [limit for limit in overruns if limit.task_id == id_]
         try:

@@ -121,7 +121,7 @@ class SignalledWorker:
         }
         install_signal_handlers(handlers | {Signals.SIGUSR2: reopen_log_files_soon})
         worker.run(loop_factory)
-        if worker.is_interrupted:
+        if worker._is_interrupted:
             self._requested.add("stop")
 
     def restart(self) -> NoReturn:
@@ -182,7 +182,7 @@ def reexec(directory: str) -> NoReturn:
     SIGTERM and SIGINT are left as they are, which under :func:`supervise` is blocked too.
     """
     change_directory(directory)
-    atexit._run_exitfuncs()  # noqa: SLF001 - execv would skip the exit hooks
+    atexit._run_exitfuncs()  # execv would skip the exit hooks
     sys.stdout.flush()
     signal.pthread_sigmask(signal.SIG_BLOCK, {Signals.SIGUSR2, *_ACTIONS} - _STOP_SIGNALS)
     command = process_command()

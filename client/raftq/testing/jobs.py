@@ -74,11 +74,11 @@ class InMemoryApp:
 
     @contextmanager
     def _attached(self, app: WorkerApp) -> Iterator[None]:
-        previous, app.in_memory = app.in_memory, self._in_memory
+        previous, app._in_memory = app._in_memory, self._in_memory
         try:
             yield
         finally:
-            app.in_memory = previous
+            app._in_memory = previous
 
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
@@ -109,7 +109,7 @@ class InMemoryApp:
             async with self._serving(worker):
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
-                while (next_ms := self.queue.next_arrival_ms()) and next_ms < until_ms:
+                while (next_ms := self.queue._next_arrival_ms()) and next_ms < until_ms:
                     clock.jump(next_ms - clock.time_ms())
                     await self._wait_until_idle(client, worker)
                 clock.jump(until_ms - clock.time_ms())
@@ -133,7 +133,7 @@ class InMemoryApp:
         async def busy_queues() -> list[str]:
             queues = await client.queues(exact=worker.queues)
             names = [queue.name for queue in queues if _may_have_work(queue, now_ms)]
-            return [name for name in names if self.queue.is_busy(name)]
+            return [name for name in names if self.queue._is_busy(name)]
 
         try:
             async with asyncio.timeout(self._jobs_timeout_s):

@@ -61,7 +61,7 @@ class MemoryQueue(Generic[ClockT]):
         """
         self._faults.append(_Fault(verb, error, after_applying))
 
-    async def call(self, verb: str, document: Document) -> tuple[int, Reply]:
+    async def _call(self, verb: str, document: Document) -> tuple[int, Reply]:
         """Run a request on the node, and return the log index and the reply, or raise a queued error."""
         fault = self._pop_fault(verb)
         if fault is not None and not fault.after_applying:
@@ -78,11 +78,11 @@ class MemoryQueue(Generic[ClockT]):
                 return fault
         return None
 
-    def next_arrival_ms(self) -> int | None:
+    def _next_arrival_ms(self) -> int | None:
         """Return when the next task becomes ready or a lease expires, in ms since the epoch, or None if never."""
         return self._node.next_arrival_ms()
 
-    def is_busy(self, queue: str) -> bool:
+    def _is_busy(self, queue: str) -> bool:
         """Return whether a queue has a task that is claimed, or that its limits let a claim take now."""
         return self._node.is_busy(queue)
 
@@ -104,7 +104,7 @@ class _MemoryTransport:
     ) -> CallResult[R]:
         """Run a request on the node. The timeouts are ignored, because there is no network that could delay it."""
         del timeout_s, wait_s
-        log_index, reply = await self._queue.call(verb, document)
+        log_index, reply = await self._queue._call(verb, document)
         decoded = decode(encode(reply, "json"), reply_type, "json")
         return CallResult(log_index, decoded, is_first_try=True)
 

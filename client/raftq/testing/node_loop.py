@@ -59,7 +59,9 @@ class NodeTask(Generic[T]):
             if awaited is None:  # a bare yield, as in asyncio.sleep(0)
                 self._loop.call_soon(self._step)
             else:
-                awaited._asyncio_future_blocking = False  # noqa: SLF001 - as asyncio.Task does, so that others can await it
+                awaited._asyncio_future_blocking = (
+                    False  # as asyncio.Task does, so that others can await it
+                )
                 self._awaited = awaited
                 awaited.add_done_callback(self._step)
 
@@ -88,7 +90,7 @@ class NodeLoop:
                 is_due = self.next_timer_s() < due_before_s
                 handle = heappop(self._timers) if is_due else self._ready.popleft()
                 if not handle.cancelled():
-                    handle._run()  # noqa: SLF001 - as event loops do
+                    handle._run()  # as event loops do
         finally:
             _set_running_loop(outer)
             self._is_running = False

@@ -40,7 +40,7 @@ class Credentials:
     cert: str = ""
     key: str = ""
 
-    def with_defaults(self, url_secret: str = "") -> Self:
+    def _with_defaults(self, url_secret: str = "") -> Self:
         """Return a copy whose empty fields are filled in: first from the URL's token, then from the environment."""
         getenv = os.environ.get
         token, token_file = self._token_or_file(url_secret)
@@ -62,7 +62,7 @@ class Credentials:
             return token, ""
         return "", os.environ.get(TOKEN_FILE_VARIABLE, "")
 
-    def secret(self) -> str:
+    def _secret(self) -> str:
         """Return the token, or "" if there is none. A token file is read again at every call.
 
         Raises:

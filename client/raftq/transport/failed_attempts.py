@@ -125,7 +125,7 @@ def _has_reached_node(error: RaftqError) -> bool:
 def _proves_not_applied(error: RaftqError) -> bool:
     """Return whether the error shows that no earlier attempt was applied either."""
     # If the call removes or replaces a member, an earlier attempt may be the very reason why that member is not found.
-    return error.definitive and error.code != "member_not_found"
+    return error._definitive and error.code != "member_not_found"
 
 
 def is_node_specific(error: RaftqError) -> bool:

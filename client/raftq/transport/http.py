@@ -266,7 +266,7 @@ class HttpChannel:
 
     def _auth_headers(self) -> dict[str, str]:
         if self._secret is None:
-            self._secret = self._credentials.secret()
+            self._secret = self._credentials._secret()
         return {"Authorization": f"Bearer {self._secret}"} if self._secret else {}
 
     def _request_error(self, error: Exception) -> RaftqError:  # noqa: PLR0911 - one for each kind

@@ -95,7 +95,7 @@ class RequestPairing:
         except MalformedError:
             index, reply = 0, _Reply()
         except RaftqError as error:
-            if error.definitive:  # such as an invalid field, which concerns only one of the calls
+            if error._definitive:  # such as an invalid field, which concerns only one of the calls
                 return {"modify": None, "claim": None}
             return {"modify": error, "claim": copy(error)}
         return {

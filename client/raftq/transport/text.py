@@ -221,7 +221,7 @@ class TextChannel:
             Unavailable: an identity provider signed the token with a new key, which the node does not have yet.
         """
         try:
-            secret = self._credentials.secret()  # raises if a token file is unreadable or empty
+            secret = self._credentials._secret()  # raises if a token file is unreadable or empty
             if not secret:
                 return ""
             reply = await connection.authenticate(secret, self._connect_s)

@@ -101,7 +101,7 @@ def _update_own_delete(delete: Task | Target | Delete, version: int) -> Target |
 
 def postpone(task: Task, snooze: Snooze) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
-    change = replace(_release_change(task, snooze.delay_ms), value=snooze.value)
+    change = replace(_release_change(task, snooze.delay_ms), value=snooze._value)
     if isinstance(snooze, IncompatibleCode):
         # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
         err, is_unstarted = truncate(str(snooze)), task.claims == 1

@@ -31,7 +31,7 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
     It counts as a failure, and the message is stored as the task's error. ``stop_worker`` also stops the worker.
     """
 
-    reason_code: ReasonCode = ""
+    _reason_code: ReasonCode = ""
     """Set by raftq's own handlers, for ``Task.reason_code``."""
 
     def __init__(
@@ -45,13 +45,13 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
 class NoCompatibleCode(Reject):
     """Dead-letters a job, even if it is a child. Its workflow must not fail and compensate because of a deploy."""
 
-    reason_code: ReasonCode = "incompatible"
+    _reason_code: ReasonCode = "incompatible"
 
 
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure."""
 
-    value: object = UNSET
+    _value: object = UNSET
     """A new value for the task, which ``raftq.jobs`` assigns before it raises. UNSET keeps the task's latest value."""
 
     def __init__(self, delay: Duration) -> None:
@@ -68,7 +68,7 @@ class IncompatibleCode(Snooze):
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
         Exception.__init__(self, err)  # not the message of Snooze
         self.delay_ms = delay_ms
-        self.value = value
+        self._value = value
 
 
 class StopWorker(Exception):  # noqa: N818 - control flow, not an error

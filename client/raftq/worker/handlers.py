@@ -36,10 +36,10 @@ class StopFlag:
     A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a timeout and wait forever.
     """
 
-    __slots__ = ("_is_set", "_waiting", "was_seen")
+    __slots__ = ("_is_set", "_waiting", "_was_seen")
 
     def __init__(self) -> None:
-        self.was_seen = False
+        self._was_seen = False
         """Whether the handler has seen the flag set. If so, it may have skipped part of its work."""
         self._is_set = False
         self._waiting: list[Lock] = []
@@ -48,10 +48,10 @@ class StopFlag:
         """Return whether the handler should stop."""
         is_set = self._is_set
         if is_set:
-            self.was_seen = True
+            self._was_seen = True
         return is_set
 
-    def set(self) -> None:
+    def _set(self) -> None:
         """Set the flag, and wake all waiting threads."""
         self._is_set = True
         for wakeup in list(self._waiting):
@@ -82,16 +82,16 @@ class Context:
     """
 
     __slots__ = (
+        "_call",
         "_is_writer_woken",
+        "_latest_status",
+        "_latest_value",
+        "_new_stream",
+        "_on_id_conflict",
+        "_streams",
         "_wake_writer",
-        "call",
         "is_worker_stopping",
-        "latest_status",
-        "latest_value",
         "lost",
-        "new_stream",
-        "on_id_conflict",
-        "streams",
         "task",
     )
 
@@ -101,20 +101,20 @@ class Context:
         self.is_worker_stopping = False
 
         # For handlers that raftq itself provides, such as the one that runs jobs.
-        self.on_id_conflict: HandlerFunction | None = None
+        self._on_id_conflict: HandlerFunction | None = None
         """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist."""
-        self.call: Callable[..., Any] = call_directly
+        self._call: Callable[..., Any] = call_directly
         """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
 
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
 
-        self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
-        self.streams: list[StreamWriter] = []  # see ``stream_writer``
+        self._new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
+        self._streams: list[StreamWriter] = []  # see ``stream_writer``
 
         # The last value passed to ``change_value``, for the write loop in :mod:`raftq.worker.leases`.
-        self.latest_value: object = UNSET
-        self.latest_status: Mapping[str, Any] | None = None  # likewise for ``change_status``
+        self._latest_value: object = UNSET
+        self._latest_status: Mapping[str, Any] | None = None  # likewise for ``change_status``
         self._wake_writer = wake_writer
         self._is_writer_woken = False
 
@@ -124,12 +124,12 @@ class Context:
         The worker writes the latest value at most once a second, and the next attempt gets the last one. The value must
         be JSON. While the node is full, a value that has grown by over 400 bytes since the last write has to wait.
         """
-        self.latest_value = value
+        self._latest_value = value
         self._wake()
 
-    def change_status(self, fields: Mapping[str, Any]) -> None:
+    def _change_status(self, fields: Mapping[str, Any]) -> None:
         """For a workflow's runner: have these arguments of ``Task.change`` written like a value, but not by the commit."""
-        self.latest_status = fields
+        self._latest_status = fields
         self._wake()
 
     def _wake(self) -> None:
@@ -137,20 +137,20 @@ class Context:
             self._is_writer_woken = True
             self._wake_writer()
 
-    def stream_writer(self) -> StreamWriter:
+    def _stream_writer(self) -> StreamWriter:
         """For raftq's own handlers: return the writer of the task's stream, which is created on demand.
 
         If two threads create one at once, both use the first, so no lock is needed.
         """
-        if not self.streams:
-            assert self.new_stream is not None
-            self.streams.append(self.new_stream(self.task))
-        return self.streams[0]
+        if not self._streams:
+            assert self._new_stream is not None
+            self._streams.append(self._new_stream(self.task))
+        return self._streams[0]
 
-    def value_to_write(self) -> object:
+    def _value_to_write(self) -> object:
         """For the writer: return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""
         self._is_writer_woken = False
-        return self.latest_value
+        return self._latest_value
 
 
 Result: TypeAlias = Modification | None
@@ -187,7 +187,7 @@ class HandlerFunction:
         Args:
             threads: where a ``def`` function runs.
             arguments: the task, and the :class:`Context` or the error of the commit.
-            run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``Context.call``.
+            run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``Context._call``.
             variables: the context variables with which the function runs.
             name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """

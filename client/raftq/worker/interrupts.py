@@ -94,9 +94,9 @@ def _release_log_handlers() -> None:
 
     ``logging`` acquires a handler's lock just before a ``try``. An exception between the two leaves the lock held.
     """
-    for reference in [*logging._handlerList]:  # type: ignore[attr-defined] # noqa: SLF001 - nothing else lists them
+    for reference in [*logging._handlerList]:  # type: ignore[attr-defined] # nothing else lists them
         lock: Any = getattr(reference(), "lock", None)
-        while hasattr(lock, "_is_owned") and lock._is_owned():  # noqa: SLF001 - only an RLock knows its owner
+        while hasattr(lock, "_is_owned") and lock._is_owned():  # only an RLock knows its owner
             lock.release()
 
 

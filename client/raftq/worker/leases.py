@@ -124,7 +124,7 @@ class Lease:
         """Tell the handler to stop early. Only the first call has an effect."""
         if self.end_reason is None:
             self.end_reason = end_reason
-            self.context.lost.set()
+            self.context.lost._set()
             if self.on_end is not None:
                 self.on_end()
 
@@ -151,12 +151,12 @@ class Lease:
 
     def unwritten_value(self) -> object:
         """Return the handler's value that still has to be written, or UNSET if there is none."""
-        value = self.context.latest_value
+        value = self.context._latest_value
         return UNSET if value is self.written or self.is_replaced else value
 
     def has_unwritten(self) -> bool:
         """Return whether the handler has set a value or a status that still has to be written."""
-        has_status = self.context.latest_status is not self.written_status and not self.is_replaced
+        has_status = self.context._latest_status is not self.written_status and not self.is_replaced
         return has_status or self.unwritten_value() is not UNSET
 
 
@@ -606,7 +606,7 @@ class ValueWrites:
 
 
 def _write_of(lease: Lease) -> _Write:
-    value, status = lease.context.value_to_write(), lease.context.latest_status
+    value, status = lease.context._value_to_write(), lease.context._latest_status
     # The task keeps its expired leases, because a handler that reports progress can still crash the process.
     kept = lease.task.expired_leases or None
     change = lease.task.change(

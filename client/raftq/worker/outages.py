@@ -43,7 +43,9 @@ async def retry_until_resolved(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
-                if key and not error.definitive:  # the error says nothing about the earlier attempt
+                if (
+                    key and not error._definitive
+                ):  # the error says nothing about the earlier attempt
                     detail = f"it is not known whether the call was applied: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error
                 raise

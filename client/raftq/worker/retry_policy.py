@@ -147,7 +147,7 @@ class RetryPolicy:
         if self.failed_result is not None and error is not None:
             change = replace(change, result=self.failed_result(task, error))
         if isinstance(error, Reject):
-            change = replace(change, reason_code=error.reason_code)
+            change = replace(change, reason_code=error._reason_code)
         modification = Modification(changes=[change])
         return Completion(
             kind="moved", modification=modification, stop_worker=stop_worker, error=error

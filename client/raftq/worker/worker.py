@@ -109,19 +109,19 @@ class Worker:
         clock: the time source for leases and backoffs, for tests.
     """
 
-    is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
-    last_error: RaftqError | None = None  # why the last claim failed, if it did
-    services: WorkerServices
+    _is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
+    _last_error: RaftqError | None = None  # why the last claim failed, if it did
+    _services: WorkerServices
     """What the runs share, once the worker serves. For raftq's own handlers."""
-    on_start: Callable[[AsyncClient], Awaitable[None]] | None = None
+    _on_start: Callable[[AsyncClient], Awaitable[None]] | None = None
     """An optional hook, which is awaited before the first claim and again after each failed claim."""
-    background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
+    _background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
     """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
-    on_blocked: Callable[[], None] | None = None
+    _on_blocked: Callable[[], None] | None = None
     """A supervisor's hook that replaces this process, because one of its functions cannot be interrupted."""
-    is_blocked = False  # whether that hook was called
-    deadlines: Deadlines | None = None  # shared with a supervisor
-    isolation: Isolation | None = None  # once the worker claims
+    _is_blocked = False  # whether that hook was called
+    _deadlines: Deadlines | None = None  # shared with a supervisor
+    _isolation: Isolation | None = None  # once the worker claims
 
     def __init__(  # noqa: PLR0913 - options with defaults; callers name what they need
         self,
@@ -179,7 +179,7 @@ class Worker:
         self._handler = wrap_handler(function)
         return function
 
-    def handle(  # noqa: PLR0913 - the options of a queue, each with a default
+    def _handle(  # noqa: PLR0913 - the options of a queue, each with a default
         self,
         queue: str,
         handler: Handler,
@@ -249,7 +249,7 @@ class Worker:
                 with logging_to_stderr():
                     runner.run(self._serve_with_signals())
             finally:
-                close_loop(runner, is_blocked=self.is_blocked)
+                close_loop(runner, is_blocked=self._is_blocked)
 
     def stop(self) -> None:
         """Stop: running handlers have ``drain`` to finish. You can call it from any thread."""
@@ -271,7 +271,7 @@ class Worker:
         return ExitStack()
 
     @property
-    def active_runs(self) -> list[TaskRun]:
+    def _active_runs(self) -> list[TaskRun]:
         """The runs of the tasks that the worker has claimed and not finished. Thread-safe."""
         return list(self._slots.runs)
 
@@ -285,8 +285,8 @@ class Worker:
         if self.state != "new":
             raise InvalidRequest("a worker can run only once; create a new one")
         self._loop = asyncio.get_running_loop()
-        if self.deadlines is not None:
-            self.deadlines.install(self._loop)
+        if self._deadlines is not None:
+            self._deadlines.install(self._loop)
         source = self._client
         async with AsyncExitStack() as stack:
             if isinstance(source, AsyncClient):
@@ -296,7 +296,7 @@ class Worker:
             stack.enter_context(self.cleanups)
             threads = DaemonThreads()
             stack.callback(threads.stop)
-            services = self.services = self._create_services(client, threads)
+            services = self._services = self._create_services(client, threads)
             if not isinstance(source, AsyncClient):
                 open_second = partial(_open_client, source, client.claimant)
                 fallback = FallbackRenewer(services.leases, self._lease_s, open_second)
@@ -333,7 +333,7 @@ class Worker:
             clock=clock,
             done_log=DoneLog(clock),
             contexts=TaskContexts(),
-            deadlines=self.deadlines,
+            deadlines=self._deadlines,
             config=self._config_of,
             on_dependency=self._on_dependency,
             notify=self._slots.notify,
@@ -354,8 +354,8 @@ class Worker:
             claiming = [group.create_task(claims), group.create_task(presence)]
             # These loops keep running during the drain.
             loops = [services.leases.run(), log_outages(client, self._mark_authenticated)]
-            if self.background is not None:
-                loops.append(self.background(client, clock))
+            if self._background is not None:
+                loops.append(self._background(client, clock))
             loop_tasks = [group.create_task(loop) for loop in loops]
             try:
                 await self._stop_claiming.wait()
@@ -389,8 +389,8 @@ class Worker:
         """Claim whenever there is capacity, and retry failed claims. Return after ``max_tasks`` or a fatal error."""
         failures = 0
         self.state = "running"
-        start_hook = self.on_start
-        isolation = self.isolation = Isolation(self._slots, services)
+        start_hook = self._on_start
+        isolation = self._isolation = Isolation(self._slots, services)
         while True:
             capacity = self._slots.capacity()
             if self._max_tasks:
@@ -412,14 +412,14 @@ class Worker:
                 self._on_claim_error(error)
                 if self._is_fatal(error):
                     return
-                start_hook = self.on_start  # the cluster may come back without its data
+                start_hook = self._on_start  # the cluster may come back without its data
                 await services.clock.sleep(RECONNECT.delay_s(failures))
                 failures += 1
                 continue
             if failures:
                 _log.info("claiming again")
             failures = 0
-            self.state, self.last_error = "running", None
+            self.state, self._last_error = "running", None
             self._has_claimed = True
             self.stats.claimed += len(tasks)
             if suspects := self._slots.add(services, tasks):
@@ -440,11 +440,11 @@ class Worker:
             return not (self._is_authenticated or self._has_claimed)
         if error.code == "forbidden":
             return not self._has_claimed
-        return error.definitive or error.code == "misuse"
+        return error._definitive or error.code == "misuse"
 
     def _on_claim_error(self, error: RaftqError) -> None:
         self.stats.failed_claims += 1
-        self.last_error = error
+        self._last_error = error
         if self._is_fatal(error):
             _log.error("cannot claim, stopping: %s", error)
             self._stop_after(error)
@@ -457,13 +457,13 @@ class Worker:
             "%s is blocked: it was interrupted, but waits for something outside of Python, catches every exception,"
             " or takes long to clean up"
         )
-        if self.on_blocked is None:
+        if self._on_blocked is None:
             advice = "Only a restart can end it. With raftq work --processes 1, that is automatic"
             _log.error("%s. %s", text % function, advice)
         else:
             _log.warning(text, function)
-            self.is_blocked = True
-            self.on_blocked()
+            self._is_blocked = True
+            self._on_blocked()
 
     def _stop_after(self, error: Exception | None) -> None:
         """Stop the worker. ``serve`` then raises the first error that was given here, if any."""
@@ -479,7 +479,7 @@ class Worker:
         for run in self._slots.runs:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
-        unfinished = list(self.active_runs)
+        unfinished = list(self._active_runs)
         for run in unfinished:
             if run.phase == "finalized":
                 run.abandon()  # only its handler still runs: stop waiting for it
@@ -493,7 +493,7 @@ class Worker:
         finally:
             services.children_ended.set()
         await self._wait_for_runs(services.clock.sleep(GRACE_S))
-        for run in self.active_runs:
+        for run in self._active_runs:
             if run.phase != "finalized":
                 _log.warning(
                     "no node has acknowledged the commit of task %s: it runs again when its lease expires",
@@ -524,10 +524,10 @@ class Worker:
 
     def _on_stop_signal(self) -> None:
         # Only a second signal ends the drain. The supervisor may have called ``stop`` just before the first arrives.
-        if self.is_interrupted:
+        if self._is_interrupted:
             self.stop_now()
         else:
-            self.is_interrupted = True
+            self._is_interrupted = True
             self.stop()
 
     def _from_any_thread(self, action: Callable[[], Any]) -> None:
@@ -546,7 +546,7 @@ def _check_arguments(queues: tuple[str, ...], concurrency: int) -> None:
 
 def _open_client(source: str | Client | None, claimant: str = "") -> AsyncClient:
     """Create a client for the running event loop. If ``claimant`` is given, it replaces the client's name."""
-    client = source.open_async() if isinstance(source, Client) else AsyncClient(source)
+    client = source._open_async() if isinstance(source, Client) else AsyncClient(source)
     client.claimant = claimant or client.claimant
     return client
 

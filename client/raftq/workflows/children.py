@@ -58,7 +58,7 @@ async def cancel(client: AsyncClient, command: Command) -> None:
     """Cancel the task of an open command. Its outcome then closes the command."""
     call: ChildCall = command.action
     child = call.function.job(id=command.row.child)
-    await through_outages(client, partial(child.cancel_with, client))
+    await through_outages(client, partial(child._cancel_with, client))
 
 
 def event_of(outcome: LogRecord, command: Command) -> wire.Event:

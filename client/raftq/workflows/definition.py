@@ -11,7 +11,6 @@ import msgspec
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.calls import in_workflow_body
-from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.config import JobConfig
@@ -54,8 +53,8 @@ class Workflow(JobFunction[P, R_co]):
         timeout_ms: when a workflow is cancelled, from its start; 0 means never.
     """
 
-    is_workflow = True
-    handle_class = WorkflowHandle
+    _is_workflow = True
+    _handle_class = WorkflowHandle
 
     def __init__(
         self,
@@ -68,7 +67,7 @@ class Workflow(JobFunction[P, R_co]):
         stand_in = _without_flow(function)
         super().__init__(app, stand_in, queue, config)
         self.function = function
-        self.arguments.check_result()
+        self._arguments.check_result()
         self._timeout_ms = timeout_ms
         self._as_job = JobFunction[..., Any](app, stand_in, queue, config)  # for ``referred_job``
         self._was_inspected = False
@@ -84,10 +83,10 @@ class Workflow(JobFunction[P, R_co]):
 
         def job(self, key: str | None = None, *, id: str | None = None) -> WorkflowHandle[R_co]: ...  # noqa: A002
 
-    def prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
+    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
         if inline_runner(self.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
-        job, insert = super().prepare(args, kwargs)
+        job, insert = super()._prepare(args, kwargs)
         to_raw(insert.value)  # refuses arguments that the journal could not store
         return job, insert if job.is_rerun else replace(insert, if_key_exists="keep")
 
@@ -103,7 +102,7 @@ class Workflow(JobFunction[P, R_co]):
     ) -> WorkflowPage:
         """The same as :meth:`list`, for ``async`` programs."""
         filters = {"state": state, "group": group, "key_prefix": key_prefix, "signal": signal}
-        return await arun_on(self.app.client, self._listing(limit=limit, cursor=cursor, **filters))
+        return await self.app.client._arun(self._listing(limit=limit, cursor=cursor, **filters))
 
     def list(
         self,
@@ -120,18 +119,18 @@ class Workflow(JobFunction[P, R_co]):
         ``job(id=…)`` returns the handle of one that is not ``archived``.
         """
         filters = {"state": state, "group": group, "key_prefix": key_prefix, "signal": signal}
-        return run_on(self.app.client, self._listing(limit=limit, cursor=cursor, **filters))
+        return self.app.client._run(self._listing(limit=limit, cursor=cursor, **filters))
 
     def _listing(self, **fields: Any) -> Callable[[AsyncClient], Coroutine[Any, Any, WorkflowPage]]:
         return lambda client: client.workflows(self.queue, **fields)
 
     # --- running --------------------------------------------------------------------------------
 
-    def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
+    def _register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
         self._inspect_once()
         program = Program(
             function=self,
-            body=self.body,
+            body=self._body,
             middlewares=middlewares,
             timeout_ms=self._timeout_ms,
             cache=ReplayCache(),
@@ -139,14 +138,14 @@ class Workflow(JobFunction[P, R_co]):
         worker.cleanups.callback(program.cache.clear)
 
         async def run(task: Task, context: Context) -> Any:
-            return await Runner(program, worker.services, task, context).run()
+            return await Runner(program, worker._services, task, context).run()
 
-        worker.handle(
+        worker._handle(
             self.queue,
             run,
             # Only until its first entry. A later cancellation is mail.
             replacement=partial(
-                held_jobs.replacement, queue=self.queue, keep_ms=self.config.keep_ms
+                held_jobs.replacement, queue=self.queue, keep_ms=self._config.keep_ms
             ),
             failed_result=results.of_failure,
         )
@@ -156,7 +155,7 @@ class Workflow(JobFunction[P, R_co]):
             self._was_inspected = True
             warn_about_nondeterminism(self.function)
 
-    def body(self, machine: Machine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
+    def _body(self, machine: Machine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
         """Decode the arguments, and return a function that begins the body. Raises CodeChanged."""
         parents = deepcopy(start.parents)  # the body may change them before the event is stored
 
@@ -166,7 +165,7 @@ class Workflow(JobFunction[P, R_co]):
             return decode_custom(type_, value)
 
         try:
-            args, kwargs = self.arguments.decode(msgspec.json.decode(start.arguments), decode)
+            args, kwargs = self._arguments.decode(msgspec.json.decode(start.arguments), decode)
         except (TypeError, Reject) as error:
             if isinstance(error, Reject) and not machine.is_replaying:
                 raise
@@ -187,24 +186,24 @@ class Workflow(JobFunction[P, R_co]):
     def _encode_result(self, result: object) -> dict[str, Any]:
         """Return the header fields of a result. This is part of the body, so that a failure runs the undos."""
         try:
-            fields = job_state.with_result(self.arguments, result)
+            fields = job_state.with_result(self._arguments, result)
             to_raw(fields)
         except (TypeError, RaftqError) as error:
             error.add_note("the workflow has run, but its result cannot be stored")
             raise
         return fields
 
-    def check_journal(self, entries: Sequence[wire.Entry], task: Task) -> Sequence[str]:
+    def _check_journal(self, entries: Sequence[wire.Entry], task: Task) -> Sequence[str]:
         """Return the ids of the failed children that this code would resume. Raise CodeChanged if it could not continue."""
         self._inspect_once()
-        machine = Machine(self.body, task.id, task.key)
+        machine = Machine(self._body, task.id, task.key)
         try:
             machine.replay(entries)
             if not machine.has_started():
                 refuse_started_job(task)
             # The jobs among the arguments may not have ended yet.
             if not machine.has_started() and job_state.JOBS not in job_state.header_of(task):
-                self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
+                self._body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
             return [command.resumes for command in machine.pending if command.resumes]
         finally:
             machine.close()

@@ -119,8 +119,10 @@ class BaseFlow:
             "retry_if": retry_if,
         }
         other = copy(self)
-        other._overrides = self._overrides | {k: v for k, v in given.items() if v is not None}  # noqa: SLF001 - a copy
-        other._name, other._undo = name or self._name, undo or self._undo  # noqa: SLF001 - a copy
+        other._overrides = self._overrides | {
+            k: v for k, v in given.items() if v is not None
+        }  # a copy
+        other._name, other._undo = name or self._name, undo or self._undo  # a copy
         return other
 
     @property
@@ -215,7 +217,7 @@ class BaseFlow:
 
         The id stays, and so do unread signals and the ids of the last 1,000 signals. Undos are dropped.
         """
-        _, insert = self._workflow.prepare(args, kwargs)
+        _, insert = self._workflow._prepare(args, kwargs)
         values.to_raw(insert.value)  # refuses arguments that are too large
         raise Restart(insert.value)
 
@@ -228,7 +230,7 @@ class AsyncFlow(BaseFlow):
     """
 
     @classmethod
-    def like(cls, flow: BaseFlow) -> "AsyncFlow":
+    def _like(cls, flow: BaseFlow) -> "AsyncFlow":
         """Return a flow for the same workflow as ``flow``, with its options."""
         other = object.__new__(cls)
         vars(other).update(vars(flow))
@@ -257,10 +259,10 @@ class AsyncFlow(BaseFlow):
         """
         while isinstance(function, partial):
             function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
-        config = self._workflow.config
+        config = self._workflow._config
         _check_step(function)
         if isinstance(function, JobFunction):
-            config, function = function.config, function.function
+            config, function = function._config, function.function
         named = {str(position): value for position, value in enumerate(args)} | kwargs
         shown, copies, objects = {}, {}, values.captured_by(function)
         for name, value in named.items():
@@ -292,9 +294,9 @@ class AsyncFlow(BaseFlow):
         has cancelled or deleted it, or it has expired; ``DependencyError`` if its ``key`` is in use; and ``TypeError``
         if another program has finished it with a result that does not match its return type hint.
         """
-        kind: Kind = "workflow" if function.is_workflow else "job"
-        function.arguments.check_result()
-        return self._insert(kind, function, args, kwargs, function.arguments.decode_result)
+        kind: Kind = "workflow" if function._is_workflow else "job"
+        function._arguments.check_result()
+        return self._insert(kind, function, args, kwargs, function._arguments.decode_result)
 
     def enqueue(
         self, function: JobFunction[P, Any], /, *args: P.args, **kwargs: P.kwargs
@@ -309,8 +311,8 @@ class AsyncFlow(BaseFlow):
         self, kind: Kind, function: JobFunction[..., Any], args: Any, kwargs: Any, read: Decode
     ) -> Command:
         self._check_child_options(function)
-        job, insert = function.prepare(args, kwargs)
-        if any(dependency.is_by_key for dependency in job.dependencies.values()):
+        job, insert = function._prepare(args, kwargs)
+        if any(dependency._is_by_key for dependency in job._dependencies.values()):
             raise MisuseError("a child cannot wait for a job that is given by key: use job(id=…)")
         shown = with_header(insert.value, {})
         row = Row(
@@ -323,7 +325,7 @@ class AsyncFlow(BaseFlow):
             f"give it to the decorator of {function.name}, or limit the wait with asyncio.timeout"
         )
         refuse_options(self._overrides, "a job or workflow that a flow starts", advice)
-        if function.has_option("rerun") or function.has_option("connection"):
+        if function._has_option("rerun") or function._has_option("connection"):
             raise MisuseError("a workflow cannot enqueue with rerun= or connection=: use a step")
 
     def _check_has_no_options(self, method: str) -> None:
@@ -378,7 +380,7 @@ class AsyncFlow(BaseFlow):
         if concurrency < 1:
             raise ValueError("concurrency= must be 1 or more")
         self._check_child_options(function)
-        if function.has_option("key"):
+        if function._has_option("key"):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
         copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
         return self._map(function, copies, concurrency, return_exceptions=return_exceptions)
@@ -551,11 +553,11 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
 
 
 def _check_step(function: Any) -> None:
-    if isinstance(function, JobFunction) and function.is_workflow:
+    if isinstance(function, JobFunction) and function._is_workflow:
         raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
     if isinstance(function, JobFunction):
-        config, advice = function.config, f"write flow.child({function.name}, …)"
-        function.check_has_no_options("a step", advice)
+        config, advice = function._config, f"write flow.child({function.name}, …)"
+        function._check_has_no_options("a step", advice)
         refuse_options(["external"] if config.is_external else config.limits(), "a step", advice)
     owner = getattr(function, "__self__", None)
     if isinstance(owner, JobFunction) and function.__name__ in ("enqueue", "aenqueue"):

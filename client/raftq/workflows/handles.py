@@ -23,7 +23,7 @@ _MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signa
 
 
 class _Replayable(Protocol):
-    def check_journal(self, entries: list[wire.Entry], task: Task) -> object: ...
+    def _check_journal(self, entries: list[wire.Entry], task: Task) -> object: ...
 
 
 class WorkflowHandle(Job[R_co]):
@@ -31,7 +31,7 @@ class WorkflowHandle(Job[R_co]):
 
     def _selection(self) -> dict[str, Any]:
         """Return the fields that name this workflow in a request."""
-        which = {"key": self.key} if self.is_by_key else {"id": self.known_id}
+        which = {"key": self.key} if self._is_by_key else {"id": self._known_id}
         return {"workflow": self.function.queue, **which}
 
     async def _send(  # noqa: D417 - users do not see ``client``
@@ -81,7 +81,7 @@ class WorkflowHandle(Job[R_co]):
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, by=by, **self._selection())
         try:
-            if wait_s and (in_memory := self.function.app.in_memory) is not None:
+            if wait_s and (in_memory := self.function.app._in_memory) is not None:
                 # In a test, neither a worker nor the clock runs while the sender waits.
                 id = (await send(signal_id=id, wait=_MIN_WAIT_S)).signal_id or ""  # noqa: A001
                 await asyncio.to_thread(in_memory.run_ready)
@@ -91,7 +91,7 @@ class WorkflowHandle(Job[R_co]):
             if wait is None:
                 return False
             raise SignalDropped(f"the signal {name} was dropped: {error.detail}") from None
-        self.known_id, self._has_id = reply.id, True
+        self._known_id, self._has_id = reply.id, True
         if wait is not None:
             _require_consumed(name, reply)
         return reply.accepted
@@ -132,7 +132,7 @@ class WorkflowHandle(Job[R_co]):
         found = await client.workflows(**self._selection())
         if not found:
             raise self._missing_error()
-        self.known_id, self._has_id = found[0].id, True
+        self._known_id, self._has_id = found[0].id, True
         return found[0]
 
     async def _fork(self, client: AsyncClient, step: int | None = None) -> "WorkflowHandle[R_co]":
@@ -163,7 +163,7 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await read_journal(client, task.id)
-        cast(_Replayable, self.function).check_journal(entries, task)
+        cast(_Replayable, self.function)._check_journal(entries, task)
 
     # The public methods.
     asend = awaitable_method(_send)

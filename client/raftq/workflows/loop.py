@@ -140,7 +140,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
                 return
             handle = self._ready.popleft()
             if not handle.cancelled():
-                handle._run()  # noqa: SLF001 - as event loops do
+                handle._run()  # as event loops do
         raise MisuseError("the workflow loops without waiting for a step, a timer or a signal")
 
     def call_in_order_of_end(self, future: _Ordered, callback: Any) -> None:
@@ -228,7 +228,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
 
 
 def _is_called_by_as_completed() -> bool:
-    frame = sys._getframe(1).f_back  # noqa: SLF001 - documented
+    frame = sys._getframe(1).f_back  # documented
     for _ in range(_AS_COMPLETED_DEPTH):
         if frame is None:
             break

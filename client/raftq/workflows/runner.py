@@ -88,7 +88,7 @@ class Runner:
     ) -> None:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = read_header(task.value)
-        keep_ms = job_state.keep_ms_of(task, program.function.config.keep_ms) or 0
+        keep_ms = job_state.keep_ms_of(task, program.function._config.keep_ms) or 0
         self._machine = Machine(program.body, task.id, task.key)
         self._journal = Journal(services, task)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
@@ -186,7 +186,7 @@ class Runner:
         if origin := self._header.fork_of:
             advice = fork_advice(self._task.id, "its journal is incomplete", origin[0])
             error = Reject(f"the fork was interrupted\n{advice}")
-            error.reason_code = "needs_fork"
+            error._reason_code = "needs_fork"
             raise error
 
     async def _abort_work(self) -> None:
@@ -203,7 +203,7 @@ class Runner:
             commands = [*self._machine.open.values(), *self._machine.pending]
             begun = [it.first_number for it in commands if it.kind == "step" and it.first_number]
             steps = map(self._journal.step_in_stream, begun)
-            self._context.stream_writer().steps_with_output.update(steps)
+            self._context._stream_writer().steps_with_output.update(steps)
         if self._machine.fork_point.is_passed:
             forked = wire.Forked(self._program.timeout_ms)
             self._events.append(TimedEvent(0, forked))
@@ -320,7 +320,7 @@ class Runner:
         waits = status.waits_of(self._machine, self._now_ms(), is_held=True)
         if waits != self._reported and not self._refusal:
             self._reported = waits
-            self._context.change_status(status.fields_of(waits))
+            self._context._change_status(status.fields_of(waits))
         if self._note_progress():
             self._context.change_value(status.with_progress(self._task.value, self._progress))
 
@@ -535,7 +535,7 @@ class Runner:
         )
         if max(length / MAX_ENTRIES, size_bytes / MAX_JOURNAL_BYTES) >= RESERVE_FACTOR:
             full = Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full', step=1)}")
-            full.reason_code = "undo_failed" if undos else "needs_fork"
+            full._reason_code = "undo_failed" if undos else "needs_fork"
             raise full
         kept = [
             each._replace(event=self._without_large_result(each.event, error))
@@ -611,7 +611,7 @@ class Runner:
             self._wakeup.set()
         elif may_start and not self._context.is_worker_stopping:
             step = self._journal.step_in_stream(command.first_number)
-            output = self._context.stream_writer().output(step)
+            output = self._context._stream_writer().output(step)
             self._attempts[number] = Attempt(
                 self._environment, command, output, partial(self._end_attempt, output)
             )

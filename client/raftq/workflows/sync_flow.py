@@ -88,7 +88,7 @@ class Pending(Generic[R]):
     """Work that ``flow.begin`` has begun. Pass it to :meth:`Flow.wait` or :meth:`Flow.first`."""
 
     def __init__(self, future: asyncio.Future[R]) -> None:
-        self.future = future
+        self._future = future
 
 
 class Flow(BaseFlow):
@@ -102,7 +102,7 @@ class Flow(BaseFlow):
         self._body = body
 
     def _await(self, request: Callable[[Any], Awaitable[Any]]) -> Any:
-        return self._body.call(lambda: request(AsyncFlow.like(self)))
+        return self._body.call(lambda: request(AsyncFlow._like(self)))
 
     def _check_caller(self) -> None:
         self._body.check_caller()
@@ -179,22 +179,22 @@ class Flow(BaseFlow):
 
     def wait(self, pending: Pending[R]) -> R:
         """Return the result of work from :attr:`begin`, or raise its exception."""
-        return self._body.call(lambda: pending.future)
+        return self._body.call(lambda: pending._future)
 
     def first(self, *pending: Pending[Any]) -> Pending[Any]:
         """Wait until one of these has ended, and return the one that ended first, by the order of the journal.
 
         The others continue, unless you :meth:`cancel` them. A ``receive`` that continues takes the next signal.
         """
-        futures = [each.future for each in pending]
+        futures = [each._future for each in pending]
         self._body.call(lambda: asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED))
-        return min(pending, key=lambda each: cast(OrderedFuture, each.future).ended_in)
+        return min(pending, key=lambda each: cast(OrderedFuture, each._future).ended_in)
 
     def cancel(self, pending: Pending[Any]) -> None:
         """Cancel work from :attr:`begin`, unless it has ended."""
 
         async def cancel() -> None:
-            pending.future.cancel()
+            pending._future.cancel()
 
         self._body.call(cancel)
 

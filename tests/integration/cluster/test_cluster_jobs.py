@@ -12,7 +12,6 @@ from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_THREE
 
 from raftq import App, AsyncClient, Insert, Job, JobFailed
-from raftq.client.sync_client import arun_on
 from raftq.jobs.scheduling.scheduler import ScheduleTask
 from raftq.wire.names import done_queue
 
@@ -100,9 +99,7 @@ async def check_ticks(cluster: ClusterProcess) -> None:
                 await asyncio.sleep(0.05)
             await restart_leader(cluster)
     client = app.client
-    jobs = await arun_on(
-        client, lambda client: client.tasks(f"{tick.queue}/done/gc=0", limit=10_000)
-    )
+    jobs = await client._arun(lambda client: client.tasks(f"{tick.queue}/done/gc=0", limit=10_000))
     due = [job.value["due"] for job in jobs]
     assert len(due) == len(set(due)) >= 15
     assert {ms % 100 for ms in due} == {0}
@@ -164,16 +161,16 @@ async def test_requeue_applies_once_across_leader_kill(
     async with shop.app.batch():
         jobs = [await shop.send.aenqueue(number) for number in range(FAILED)]
     client = shop.app.client
-    await arun_on(client, lambda client: fail(client, shop.send.queue))
+    await client._arun(lambda client: fail(client, shop.send.queue))
     async with workers_of(shop.app):
         requeued, _ = await asyncio.gather(
-            arun_on(client, lambda client: client.requeue(f"{shop.send.queue}/err")),
+            client._arun(lambda client: client.requeue(f"{shop.send.queue}/err")),
             restart_leader(cluster, lambda: bool(shop.done)),
         )
         assert requeued == FAILED
         counts: dict[str, int] = {}
         while counts.keys() != {done_queue(shop.send.queue)}:
-            found = await arun_on(client, lambda client: client.queues(shop.send.queue))
+            found = await client._arun(lambda client: client.queues(shop.send.queue))
             counts = {queue.name: queue.tasks for queue in found}
     assert counts == {done_queue(shop.send.queue): FAILED}
     assert set(shop.done) == set(range(FAILED))

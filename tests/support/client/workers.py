@@ -34,7 +34,7 @@ async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
 
 def crash(worker: Worker) -> None:
     """End a worker as the death of its process does: it commits and releases nothing."""
-    for run in worker.active_runs:
+    for run in worker._active_runs:
         run.abandon()
     worker.stop_now()
 

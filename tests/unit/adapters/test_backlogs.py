@@ -256,7 +256,7 @@ def test_import_rq_uses_cluster_of_apps_client(client, redis_server, monkeypatch
     Queue("rooms", connection=Redis.from_url(url)).enqueue(
         "tests.support.apps.imported_jobs.clean", 7
     )
-    monkeypatch.setattr(imported_jobs.app, "nodes", client)
+    monkeypatch.setattr(imported_jobs.app, "_nodes", client)
     run_import(MemoryQueue(), "rq", url, "tests.support.apps.imported_jobs")
     assert [task.value for task in client.tasks("/hotel/clean")] == [{"room": 7}]
 

@@ -99,7 +99,7 @@ def test_schedules_pause_names_unknown_schedule(jobs):
 def test_schedules_marks_schedule_removed_from_code(jobs, monkeypatch):
     jobs.advance()
     config = replace(report.config, schedule=None)
-    monkeypatch.setattr(report, "config", config)
+    monkeypatch.setattr(report, "_config", config)
     for _ in range(6):  # until no worker with the old code answers
         jobs.advance("1m")
     assert "its code has no schedule any more" in run(jobs.queue, "-o", "table").out

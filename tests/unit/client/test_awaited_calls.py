@@ -20,7 +20,6 @@ from tests.support.client.scripted_node import (
 )
 
 import raftq
-from raftq.client.sync_client import acall_on
 from raftq.transport import blocking_connection
 
 pytestmark = pytest.mark.asyncio
@@ -42,7 +41,7 @@ async def client(node) -> AsyncIterator[raftq.Client]:
 
 
 def put(client: raftq.Client) -> Awaitable[raftq.Task]:
-    return acall_on(client, lambda client: client.put("q"))
+    return client._acall(lambda client: client.put("q"))
 
 
 async def start_unanswered(node: ScriptedNode, client: raftq.Client) -> asyncio.Future[raftq.Task]:
@@ -76,7 +75,7 @@ async def test_acall_shares_connection_among_event_loops_and_threads(node, clien
 
 async def test_acall_updates_last_index(node, client):
     node.script = lambda call: reply_ok(call, {"tasks": [], "index": 41})
-    await acall_on(client, lambda client: client.tasks("q"))
+    await client._acall(lambda client: client.tasks("q"))
     assert client.last_index == 41
 
 

@@ -333,7 +333,7 @@ with raftq.Client(sys.argv[1]) as client:
 @pytest.mark.asyncio
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "call", ["client.time()", "asyncio.run(acall_on(client, raftq.AsyncClient.time))"]
+    "call", ["client.time()", "asyncio.run(client._acall(raftq.AsyncClient.time))"]
 )
 async def test_blocking_connections_are_not_shared_after_fork(node, call):
     program = f"""

@@ -21,16 +21,16 @@ def _clean(monkeypatch):
 
 def test_credentials_prefer_argument_then_url_then_environment(monkeypatch):
     monkeypatch.setenv("RAFTQ_TOKEN", "of-environment")
-    assert raftq.Credentials(token="given").with_defaults("of-url").secret() == "given"
-    assert raftq.Credentials().with_defaults("of-url").secret() == "of-url"
-    assert raftq.Credentials().with_defaults().secret() == "of-environment"
+    assert raftq.Credentials(token="given")._with_defaults("of-url").secret() == "given"
+    assert raftq.Credentials()._with_defaults("of-url").secret() == "of-url"
+    assert raftq.Credentials()._with_defaults().secret() == "of-environment"
 
 
 def test_credentials_reread_token_file_each_time(monkeypatch, tmp_path):
     file = tmp_path / "token"
     file.write_text("first\n")
     monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(file))
-    credentials = raftq.Credentials().with_defaults()
+    credentials = raftq.Credentials()._with_defaults()
     assert credentials.secret() == "first"
     file.write_text("second")
     assert credentials.secret() == "second"
@@ -38,9 +38,9 @@ def test_credentials_reread_token_file_each_time(monkeypatch, tmp_path):
 
 def test_credentials_do_not_pair_given_cert_with_environment_key(monkeypatch):
     monkeypatch.setenv("RAFTQ_KEY", "other.key")
-    assert raftq.Credentials(cert="mine.pem").with_defaults().key == ""
+    assert raftq.Credentials(cert="mine.pem")._with_defaults().key == ""
     monkeypatch.setenv("RAFTQ_CERT", "other.pem")
-    assert raftq.Credentials().with_defaults().key == "other.key"
+    assert raftq.Credentials()._with_defaults().key == "other.key"
 
 
 def test_credentials_repr_hides_token():

@@ -133,7 +133,7 @@ def test_call_racing_close_raises_misuse_error():
         return inner.time()
 
     with pytest.raises(raftq.MisuseError, match="closed"):
-        run_on(client, close_first)
+        client._run(close_first)
 
 
 def test_run_allows_concurrent_calls():
@@ -141,7 +141,7 @@ def test_run_allows_concurrent_calls():
         return await asyncio.gather(*(client.put("q", n) for n in range(20)))
 
     with MemoryQueue().client() as client:
-        assert len(run_on(client, put_all)) == 20
+        assert len(client._run(put_all)) == 20
 
 
 def main_thread_waits() -> bool:
@@ -169,7 +169,7 @@ def test_keyboard_interrupt_cancels_call():
                 cancelled.set()
 
         with pytest.raises(KeyboardInterrupt):
-            run_on(client, wait)
+            client._run(wait)
         assert cancelled.wait(30)
 
 
@@ -267,4 +267,4 @@ def test_run_on_closed_client_raises_even_if_coroutine_catches_error():
     started = forgiving(raftq.AsyncClient())
     started.send(None)  # up to where it needs the event loop
     with pytest.raises(raftq.MisuseError):
-        run_on(client, lambda _: started)
+        client._run(lambda _: started)

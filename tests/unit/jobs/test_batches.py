@@ -22,7 +22,6 @@ from raftq import (
     TooLarge,
     Unavailable,
 )
-from raftq.app import adopt_client
 from raftq.testing import InMemoryApp
 
 app = App("/batches")
@@ -133,10 +132,10 @@ def test_batch_skips_jobs_for_other_cluster(jobs: InMemoryApp) -> None:
 
 def test_batch_in_worker_accepts_jobs_of_unserved_apps() -> None:
     pictures, pages = App("/pictures"), App("/pages", timeout="1ms")
-    adopt_client(pictures, Client())
+    pictures._adopt_client(Client())
     publish = pages.job(note.function)
     with suppress(LookupError), pictures.batch():
-        assert publish.enqueue("cat").is_in_batch
+        assert publish.enqueue("cat")._is_in_batch
         raise LookupError  # so that nothing is sent
 
 

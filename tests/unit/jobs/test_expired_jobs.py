@@ -42,7 +42,7 @@ def test_expires_ignores_clock_of_enqueuer(monkeypatch: pytest.MonkeyPatch) -> N
         behind_ms = clock.time_ms() - 900_000
         with monkeypatch.context() as patch:
             patch.setattr(clock, "time_ms", lambda: behind_ms)
-            inserts = [function.prepare((), {})[1] for function in app.functions.values()]
+            inserts = [function._prepare((), {})[1] for function in app.functions.values()]
         ids = [task.id for task in app.client.modify(inserts=inserts).inserted]
         jobs.advance()
         assert [task.state for task in app.client.tasks(id=ids)] == ["finished"] * 2

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 import raftq
 from raftq import App, AsyncClient, JobFailed, Unavailable
-from raftq.app import adopt_client
 from raftq.testing import InMemoryApp, jobs
 
 pytest_plugins = ["raftq.testing.pytest_plugin"]
@@ -279,7 +278,7 @@ def test_advance_with_invalid_duration_keeps_result_timeout():
     with InMemoryApp(app) as in_memory:
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
-        assert app.in_memory.max_wait_s == jobs.IDLE_TIMEOUT_S
+        assert app._in_memory.max_wait_s == jobs.IDLE_TIMEOUT_S
 
 
 def test_in_memory_app_restores_absent_client():
@@ -287,7 +286,7 @@ def test_in_memory_app_restores_absent_client():
     with InMemoryApp(other) as tested:
         pass
     with tested.queue.client() as client:
-        adopt_client(other, client)
+        other._adopt_client(client)
         assert other.client is client
 
 

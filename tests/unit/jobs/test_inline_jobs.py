@@ -158,7 +158,7 @@ def test_inline_job_status_is_running_during_run() -> None:
         forget.enqueue(1)
         asyncio.run(forget.aenqueue(2))  # type: ignore[arg-type]
     finally:
-        app.middlewares.clear()
+        app._middlewares.clear()
     assert states == ["running", "running"]
 
 

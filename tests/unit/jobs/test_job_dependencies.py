@@ -267,7 +267,7 @@ async def test_worker_retries_writing_limits_and_schedules_after_outage() -> Non
                 raise failures.pop()
             return await claim(*queues, **options)
 
-        worker.on_start = write
+        worker._on_start = write
         client.claim = claim_or_fail  # type: ignore[method-assign] # the first one fails
         running = asyncio.create_task(worker.serve())
         await clock.advance(10_000)

@@ -222,7 +222,7 @@ async def test_blocked_worker_hands_workflow_over_after_its_step(app, client, pi
     SupervisedWorker(pipe[1]).watch(worker)
     async with serving(worker) as running:
         await until(lambda: held.started)
-        worker.services.on_blocked("another function")
+        worker._services.on_blocked("another function")
         held.go_on.set()
         await running
     assert (len(held.started), worker.stats.released) == (1, 1)

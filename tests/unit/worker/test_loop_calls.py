@@ -26,7 +26,7 @@ async def test_run_in_worker_loop_cancels_coroutine_before_timeout_is_committed(
 
     await client.put("/q")
     worker = Worker(client, "/q")
-    worker.handle("/q", handler, timeout="1s", attempts=1)
+    worker._handle("/q", handler, timeout="1s", attempts=1)
     async with serving(worker):
         await until(lambda: events)
         await clock.advance(1_000)

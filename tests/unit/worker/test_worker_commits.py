@@ -334,7 +334,7 @@ async def test_on_id_conflict_is_exempt_from_handler_timeout(client, other, cloc
         return await thinking(task)
 
     async def work(_: Task, context: raftq.Context) -> Modification:
-        context.on_id_conflict = wrap_handler(on_id_conflict)
+        context._on_id_conflict = wrap_handler(on_id_conflict)
         return Modification(inserts=[raftq.Insert("next", id="taken")])
 
     await other.put("next", id="taken")

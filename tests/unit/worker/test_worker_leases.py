@@ -349,7 +349,7 @@ async def test_replacement_rule_error_before_commit_stops_worker(client):
 
     await client.put("q")
     worker = Worker(client, "q", max_tasks=1)
-    worker.handle("q", work, replacement=broken)
+    worker._handle("q", work, replacement=broken)
     with pytest.raises(ZeroDivisionError):
         await worker.serve()
 
@@ -365,7 +365,7 @@ async def test_shutdown_gives_up_releasing_task_that_was_deleted(client, monkeyp
 
     await client.put("q")
     worker = Worker(client, "q")
-    worker.handle("q", handler, replacement=lambda _task: None)
+    worker._handle("q", handler, replacement=lambda _task: None)
     async with serving(worker) as running:
         await until(lambda: handler.started)
         await client.delete(*await client.tasks("q"))

@@ -84,10 +84,10 @@ async def test_worker_reports_failed_claims_and_retries_forever(client, other, c
     async with serving(worker):
         await clock.advance(1_000)
         assert worker.state == "retrying"
-        assert isinstance(worker.last_error, raftq.ConnectionLost)
+        assert isinstance(worker._last_error, raftq.ConnectionLost)
         await other.put("q")
         await clock.advance(600_000)
-        assert (worker.state, worker.last_error) == ("running", None)
+        assert (worker.state, worker._last_error) == ("running", None)
         assert (worker.stats.failed_claims, worker.stats.done) == (100, 1)
 
 
@@ -407,7 +407,7 @@ def test_worker_rejects_invalid_options(client_url, queues, options, why):
 def test_handle_rejects_a_queue_that_the_worker_does_not_serve(client_url):
     worker = Worker(client_url, "mails", "reports", handler=nothing)
     with pytest.raises(raftq.InvalidRequest, match=r"does not serve 'mail'.*mails, reports"):
-        worker.handle("mail", nothing)
+        worker._handle("mail", nothing)
 
 
 @pytest.fixture

@@ -61,7 +61,7 @@ async def test_prefetched_job_does_not_start_if_cancelled(
     async with queue.async_client("me") as client:
         worker = app.worker(client=client)
         await client.configure(charge.queue, order="fifo")
-        worker.on_start = worker.background = None  # they would wait, too
+        worker._on_start = worker._background = None  # they would wait, too
         modify = client.modify
 
         async def modify_later(**parts: Any) -> Modified:
@@ -102,7 +102,7 @@ async def test_prefetched_task_does_not_start_if_lost(
         worker = Worker(client, "q", handler=note, concurrency=slots)
         async with serving(worker):
             await until(lambda: worker.stats.claimed == 2 * slots)
-            waiting = [run.lease for run in worker.active_runs if run.phase == "unstarted"]
+            waiting = [run.lease for run in worker._active_runs if run.phase == "unstarted"]
             await other.modify(deletes=[lease.task for lease in waiting])
             await clock.advance(20_000)
             await until(lambda: all(lease.end_reason == "lost" for lease in waiting))

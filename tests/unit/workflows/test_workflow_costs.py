@@ -17,7 +17,7 @@ def requests(jobs, monkeypatch):
         seen.append((verb, len(encode(document, "json"))))
         return await call(verb, document)
 
-    monkeypatch.setattr(jobs.queue, "call", record)
+    monkeypatch.setattr(jobs.queue, "_call", record)
     monkeypatch.setattr(runner, "POLL_S", 3_600)
     return seen
 

@@ -57,7 +57,7 @@ def read_tasks(
                 skipped[f"no job function {job.func_name}"] += 1
                 continue
             at = _due_time(connection, job) if status == "scheduled" else None
-            _, insert = function.options(at=at).prepare(tuple(job.args), job.kwargs)
+            _, insert = function.options(at=at)._prepare(tuple(job.args), job.kwargs)
         except deserialization_error as error:
             skipped[f"arguments that cannot be read: {error.__cause__}"] += 1
         except TypeError as error:  # the arguments do not match the function

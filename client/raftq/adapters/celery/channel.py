@@ -33,7 +33,7 @@ from raftq.adapters.celery.queues import count_ready, count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client, run_on
+from raftq.client.sync_client import Client
 from raftq.errors import PermissionDenied, RaftqError
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
@@ -463,7 +463,7 @@ class Channel(virtual.Channel):
         return feed
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        return run_on(self._client, start)
+        return self._client._run(start)
 
 
 def _is_of_worker(callback: Callable[..., Any]) -> bool:

@@ -27,7 +27,6 @@ from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import run_on
 from raftq.errors import OutcomeUnknown, TooLarge
 from raftq.worker.outages import retry_until_resolved
 
@@ -142,7 +141,7 @@ class ResultBackend(KeyValueStoreBackend):
         ((_, meta),) = self.get_many([result.id], **options)
         if options.get("on_interval") and meta["status"] in states.PROPAGATE_STATES:
             options["on_interval"]()  # raises the error of a parent task, if that caused this one
-        result._maybe_set_cache(meta)  # noqa: SLF001 - as Celery's own backends do
+        result._maybe_set_cache(meta)  # as Celery's own backends do
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def get_many(
@@ -198,7 +197,7 @@ class ResultBackend(KeyValueStoreBackend):
         members = {one.id: one for one in result.results if isinstance(one, AsyncResult)}
         for id_, meta in super().iter_native(result, *args, on_interval=check_parents, **options):
             if id_ in members:
-                members[id_]._maybe_set_cache(meta)  # noqa: SLF001 - calls the callbacks of ``then``
+                members[id_]._maybe_set_cache(meta)  # calls the callbacks of ``then``
             yield id_, meta
 
     # --- chords ---------------------------------------------------------------------------------
@@ -299,12 +298,11 @@ class ResultBackend(KeyValueStoreBackend):
     # --- the cluster ----------------------------------------------------------------------------
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        return run_on(self._client, start)
+        return self._client._run(start)
 
     def _run_with_retries(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         """Run an idempotent call, and retry it until a node responds."""
-        return run_on(
-            self._client,
+        return self._client._run(
             lambda client: retry_until_resolved(
                 client.clock, "a call of the result backend", lambda _key: start(client)
             ),

@@ -70,13 +70,9 @@ def command(invocation: Invocation, in_flight: int, length_s: float, size: int, 
 
     The tasks go through --queue, which must be empty. An interrupted run can leave tasks in it.
     """
-    from raftq.client.sync_client import run_on
-
     printer = invocation.printer
     with invocation.client(long_running=True) as client:
-        result = run_on(
-            client, lambda inner: _measure(inner, in_flight, length_s, "x" * size, queue)
-        )
+        result = client._run(lambda inner: _measure(inner, in_flight, length_s, "x" * size, queue))
     if not printer.is_table:
         printer.document(result._asdict())
         return

@@ -69,7 +69,6 @@ def command(
 
 def _repeated(client: "Client", id_: str, step: int | None) -> str:
     from raftq.cli.workflow_details import repeated_steps
-    from raftq.client.sync_client import run_on
     from raftq.wire.journal.forks import later_signals, rows_of
     from raftq.wire.printable import printable
     from raftq.workflows.journal import read_journal
@@ -84,7 +83,7 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
     step = step or workflow.fork_step
     steps = workflow.steps[step - 1 :]
     text = repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
-    entries = run_on(client, lambda it: read_journal(it, id_)) if workflow.signals else []
+    entries = client._run(lambda it: read_journal(it, id_)) if workflow.signals else []
     _, lost = later_signals(entries, min(step, len(rows_of(entries)) + 1))
     return printable(f"{text}; send these signals again: {', '.join(lost)}") if lost else text
 

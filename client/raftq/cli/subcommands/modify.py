@@ -47,7 +47,7 @@ def command(invocation: Invocation, file: BinaryIO) -> None:
         request.dry_run = invocation.dry_run = True
     key = invocation.idempotency_key or request.idempotency_key
     with invocation.client() as client:
-        _report(invocation, client, request, client.send_modification(request, key))
+        _report(invocation, client, request, client._send_modification(request, key))
 
 
 def _read_request(file: BinaryIO) -> "ModifyRequest":

@@ -202,12 +202,11 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
 def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Mark a job as finished, even if its function has not run yet or is still running."""
     del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
-    from raftq.client.sync_client import run_on
     from raftq.errors import NotFound
     from raftq.jobs.held_jobs import change_held
 
     with invocation.client() as client:
-        if not run_on(client, lambda it: change_held(it, partial(it.task, id_), _finish)):
+        if not client._run(lambda it: change_held(it, partial(it.task, id_), _finish)):
             raise NotFound(f"{id_} has finished already")
 
 

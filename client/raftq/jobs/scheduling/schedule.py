@@ -83,7 +83,7 @@ class Schedule:
                 f"{text!r} is not a valid schedule: write it as 0 3 * * * or 15m"
             ) from error
 
-    def next_ms(self, after_ms: int, queue: str = "") -> int | None:
+    def _next_ms(self, after_ms: int, queue: str = "") -> int | None:
         """Return the first run after ``after_ms``, in ms since the epoch; None if there are no more runs.
 
         ``queue`` only seeds the jitter: all workers get the same delay for a run, and different queues different ones.
@@ -111,7 +111,7 @@ class Schedule:
         """Return the next runs after a time, in the schedule's zone."""
         times: list[datetime] = []
         ms = round(after.timestamp() * _SECOND_MS)
-        while len(times) < number and (run_ms := self.next_ms(ms, queue)) is not None:
+        while len(times) < number and (run_ms := self._next_ms(ms, queue)) is not None:
             ms = run_ms
             times.append(datetime.fromtimestamp(ms / _SECOND_MS, UTC).astimezone(self._zone))
         return times

@@ -83,7 +83,7 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
 
     def with_next_due(self, now_ms: int) -> "ScheduleTask":
         """Return a copy with ``due`` set to the first run after ``now_ms``, which is the cluster's time."""
-        return replace(self, due=self.parse().next_ms(now_ms, self.queue))
+        return replace(self, due=self.parse()._next_ms(now_ms, self.queue))
 
     def value(self) -> dict[str, Any]:
         """Return the schedule as the value of a task. Defaults are omitted, except the time zone."""
@@ -106,7 +106,7 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
         """Return a recent one of the runs from ``due_ms`` to now. The search doubles its range, to skip long outages."""
         schedule, back_ms = self.parse(), 1_000
         while now_ms - back_ms // 2 > due_ms:
-            run_ms = schedule.next_ms(max(due_ms, now_ms - back_ms), self.queue)
+            run_ms = schedule._next_ms(max(due_ms, now_ms - back_ms), self.queue)
             if run_ms is not None and run_ms <= now_ms:
                 return run_ms
             back_ms *= 2
@@ -245,7 +245,7 @@ def _advance(
 
 def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
     """Return the schedule that the code defines for a function, or None."""
-    schedule = function.config.schedule
+    schedule = function._config.schedule
     if schedule is None:
         return None
     return ScheduleTask(
@@ -256,7 +256,7 @@ def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
         start=schedule.start_ms,
         end=schedule.end_ms,
         overlap=schedule.overlap,
-        expires_ms=function.config.expires_ms,
+        expires_ms=function._config.expires_ms,
         in_code=True,
     )
 

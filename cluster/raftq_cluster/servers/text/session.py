@@ -97,7 +97,7 @@ class Session:
             if refreshed is not None and self._assign_tenant(refreshed.service.tenant) is not None:
                 refreshed = None  # the token was renamed, and its new name has too many connections
             self._switch_token_session(refreshed)
-        # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
+        # ``Batch._add`` stops after an ``auth`` request. The next batch continues with the same iterator.
         pending = iter(requests)
         while True:
             batch = Batch(self._service, self.ack_ending)

@@ -44,7 +44,8 @@ from raftq_cluster.service.refusals import Refusal, over_limit
 
 _FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
 _NO_CHANGE_OPTIONS: Final = op.ChangeOptions()
-T = TypeVar("T", bound=Operation)
+T = TypeVar("T")
+OperationT = TypeVar("OperationT", bound=op.Operation)
 
 
 class Builder(Protocol):
@@ -438,11 +439,11 @@ def _targets(documents: Iterable[wire.Target], path: str) -> list[op.Target]:
     return targets
 
 
-def _with_key(key: str, operation: T) -> T:
+def _with_key(key: str, operation: OperationT) -> OperationT:
     """Return an operation with a header that has this idempotency key and its fingerprint. Without a key it needs none."""
     if not key:
         return operation
-    keyed: T = op.replace_header(
+    keyed: OperationT = op.replace_header(
         operation, op.Header(key=key, fingerprint=fingerprint_of(key, operation))
     )
     return keyed
