@@ -16,17 +16,17 @@ WITH_SHARE: Final = {
     "auth.issuer.MAX_SIGN_INS_PER_ADDRESS": "test_sign_in_queue_is_bounded_for_each_address",
     "core.tables.docs.MAX_EMPTY_SETS": "test_quotas_keep_other_client_working_beside_greedy_one",
     "core.tables.idempotency.MAX_KEY_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",
-    "service.quotas.MAX_UNAUTHENTICATED_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",
-    "service.quotas.MAX_SLOW_READS": "test_quotas_keep_other_client_working_beside_greedy_one",
-    "service.slow_requests.MAX_IN_PROGRESS": "test_quotas_keep_other_client_working_beside_greedy_one",
-    "service.slow_requests.MAX_THREADS": "test_quotas_keep_other_client_working_beside_greedy_one",
+    "service.quotas.tenants.MAX_UNAUTHENTICATED_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",
+    "service.quotas.tenants.MAX_SLOW_READS": "test_quotas_keep_other_client_working_beside_greedy_one",
+    "service.quotas.slow_requests.MAX_IN_PROGRESS": "test_quotas_keep_other_client_working_beside_greedy_one",
+    "service.quotas.slow_requests.MAX_THREADS": "test_quotas_keep_other_client_working_beside_greedy_one",
     "service.events.reader_scheduler.MAX_CPU_FRACTION": "test_quotas_keep_other_client_working_beside_greedy_one",
     "core.tables.rate_tokens.MAX_KEPT": "test_rate_state_of_large_prefix_is_dropped_first",
     "core.tables.settings.MAX_PATTERNS": "test_settings_have_share_and_reserve",
     "history.deletions.MAX_DELETION_BYTES": "test_delete_has_share_of_small_part_of_store",
     "history.keeper.MAX_MEMORY_BYTES": "test_write_evicts_records_of_largest_prefix",
-    "history.recorder.MAX_BUFFER_BYTES": "test_marked_omits_values_of_prefix_that_floods_buffer",
-    "history.recorder.MAX_BURST_BYTES": "test_marked_omits_values_of_prefix_that_floods_buffer",
+    "history.recorder.MAX_BUFFER_BYTES": "test_record_history_omits_values_of_prefix_that_floods_buffer",
+    "history.recorder.MAX_BURST_BYTES": "test_record_history_omits_values_of_prefix_that_floods_buffer",
     "net.tls_listener.MAX_PENDING_HANDSHAKES": "test_tls_handshake_flood_does_not_block_clients",
     "servers.connection_limits.MAX_UNAUTHENTICATED": "test_unauthenticated_limit_evicts_oldest_connection",
     "service.events.tally.MAX_QUEUES": "test_statistics_keep_queue_of_quiet_prefix",
@@ -92,12 +92,10 @@ _NOT_SHARED: Final = """
     core.handlers.reads MAX_SCANNED MAX_ROWS MAX_TASK_BATCH
     core.handlers.renumbering MAX_COST
     core.handlers.workflow_list MAX_SCANNED
-    core.patterns MAX_QUEUE_BYTES
     core.queries MAX_PAGE_BYTES
     core.snapshots.export MAX_PART_RECORDS MAX_PART_BYTES
     core.snapshots.prefix_copy MAX_SCANNED
     core.tables.discarded MAX_FREED
-    core.handlers.streams MAX_STREAM_BYTES
     core.tables.docs MAX_DELETED_SETS MAX_STALE_DELETIONS
     core.tables.functions MAX_BYTES MAX_CONTAINERS
     core.tables.history MAX_JOURNAL_BYTES
@@ -157,7 +155,7 @@ _NOT_SHARED: Final = """
     service.jobs.actions MAX_TRIES
     service.jobs.listing MAX_QUEUES MAX_PAGES MAX_FAILURES
     service.jobs.rules MAX_CLAIMANT_BYTES
-    service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_QUEUE_BYTES MAX_GROUP_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
+    service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_GROUP_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES
     service.protocol.task_logs MAX_RESULT_NESTING MAX_CHUNKS

@@ -5,6 +5,7 @@ The checks compare the tasks before and after an operation. They do not know how
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import starmap
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -237,6 +238,10 @@ class _Checker:
                 "a task changes", CHANGE | (DELETE if row.queue != was.queue else 0), was.queue
             )
 
+    def _names_destination(self, id_: str) -> bool:
+        changes = starmap(op.Change, op.Modify(*self._operation).changes)
+        return any(change.id == id_ and change.queue is not None for change in changes)
+
     def _check_move(self, old: _Seen, new: _Seen) -> None:
         was, row = old.row, new.row
         is_return = _function_of(row.queue) == _function_of(was.origin)
@@ -245,6 +250,10 @@ class _Checker:
         )
         if is_return and is_cancelled and (row.value, new.journal) == (was.value, old.journal):
             return  # the state machine has taken a dead letter back, for its undos or to end it
+        if is_return and is_cancelled and not self._names_destination(row.id):
+            for queue in (was.queue, was.origin):
+                self._needs("a dead letter is rewritten on its way back", CHANGE, queue)
+            return
         self._needs("a task leaves", DELETE, was.queue)
         if row.value == was.value or old.has_logs():
             self._needs("data flows out", READ | CLAIM, was.queue)

@@ -120,7 +120,7 @@ def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     """Lines from ``def`` to the end, the docstring not counted."""
     lines = (function.end_lineno or function.lineno) - function.lineno + 1
     if ast.get_docstring(function, clean=False) is not None:
-        said = function._body[0]
+        said = function.body[0]
         lines -= (said.end_lineno or said.lineno) - said.lineno + 1
     return lines
 

@@ -13,6 +13,7 @@ import msgspec
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
 from raftq.jobs import job_state
+from raftq.jobs.definition import JobDefinition
 from raftq.jobs.enqueue import never_duplicate
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
@@ -67,7 +68,8 @@ def event_of(outcome: LogRecord, command: Command) -> wire.Event:
     The app's own workers check a result against its type hint. If it does not match here, one of the two has other
     code, so the workflow must wait instead of compensating.
     """
-    number, function = command.number, command.action.function
+    number = command.number
+    function: JobDefinition = command.action.function
     has_failed = outcome.reason_code in FAILURE_CODES
     if outcome.reason_code and not has_failed:
         return wire.Stopped(number)
@@ -81,8 +83,8 @@ def event_of(outcome: LogRecord, command: Command) -> wire.Event:
         if result.omitted:
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
         done = wire.Done(number, to_raw(result.value), result.zones, ran)
-        if function.config.is_external or not result.began:
-            function.arguments.decode_result(msgspec.json.decode(done.result), done.zones)
+        if function._config.is_external or not result.began:
+            function._arguments.decode_result(msgspec.json.decode(done.result), done.zones)
     except RaftqError as refusal:
         problem: Exception = refusal
     except (msgspec.MsgspecError, RecursionError) as reason:

@@ -81,7 +81,7 @@ class History:
         self._recorder.restart(index, now_ms)
 
     def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
-        """See ``EventListener.marked``."""
+        """See ``EventListener.record_history``."""
         try:
             self._add(index, now_ms, events)
         except Exception:  # noqa: BLE001 - the history must never stop a node

@@ -32,7 +32,7 @@ async def done(subject: Subject, operation: Any) -> Any:
     return outcome
 
 
-async def test_transact_inserts_changes_and_deletes_docs_with_tasks(subject: Subject) -> None:
+async def test_modify_inserts_changes_and_deletes_docs_with_tasks(subject: Subject) -> None:
     made = await done(
         subject,
         transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d", "k", "s", value=b"1")]),
@@ -50,7 +50,7 @@ async def test_transact_inserts_changes_and_deletes_docs_with_tasks(subject: Sub
     assert await subject.ask(ALL_DOCS) == []
 
 
-async def test_transact_reports_all_failed_parts_and_changes_nothing(
+async def test_modify_reports_all_failed_parts_and_changes_nothing(
     subject: Subject,
 ) -> None:
     await done(subject, transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d")]))
@@ -94,14 +94,14 @@ async def test_claim_docs_holds_sets_for_lease_of_task(subject: Subject) -> None
     assert isinstance(await subject.do(claim_docs(held("empty"), claimant="w2")), DocsClaimed)
 
 
-async def test_transact_retry_is_applied_once(subject: Subject) -> None:
+async def test_modify_retry_is_applied_once(subject: Subject) -> None:
     operation = transact(key="k", fingerprint=b"m", doc_inserts=[doc("d")])
     first = await subject.do(operation)
     assert await subject.do(operation) == first
     assert isinstance(first, Modified)
 
 
-async def test_transact_resets_claim_count(subject: Subject) -> None:
+async def test_modify_resets_claim_count(subject: Subject) -> None:
     await done(subject, transact(inserts=[op.Insert("/q", "t")]))
     await done(subject, claim("/q"))
     change = op.Change("t", 1, arrival=op.DELAY)

@@ -102,6 +102,8 @@ class Site:
             self._sql("SELECT {}.compact(0, 0)")
             client.put("q", value_for("log"))
         assert all(self.places_of(it) == {it} for it in ("log", "snapshot", "value"))
+        # A read flushes the history's buffer. A crash of the only node would leave a gap where the log is compacted.
+        assert self.serves("history")
 
     def _recover(self, *flags: str) -> None:
         with raftq.Client(self.node.text_url, timeout=1) as client, pytest.raises(raftq.RaftqError):

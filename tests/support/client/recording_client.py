@@ -48,7 +48,7 @@ class RecordingClient:
                 raise answer
             return answer(*args, **kwargs) if callable(answer) else answer
 
-        if name.startswith("_"):
+        if name.startswith("_") and not name.startswith("_send_"):
             raise AttributeError(name)
         return method
 

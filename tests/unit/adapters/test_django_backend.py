@@ -42,7 +42,6 @@ else:
 
 import raftq
 from raftq.cli.documents import job_document
-from raftq.client.sync_client import run_on
 from raftq.django import RaftqBackend
 from raftq.django.backend import MAX_WORKER_CHARS, RUNS
 from raftq.jobs.current import MAX_PROGRESS_BYTES
@@ -292,9 +291,7 @@ def forge(queue: str, path: str, **fields: Any) -> str:
     reference = {"path": path, "enqueued_at": "2026-01-01T00:00:00Z"}
     value = {"task": reference, "args": [], "kwargs": {}}
     inserts = [raftq.Insert(queue, value, **fields)]
-    result = run_on(
-        task_backends["default"].app.client, lambda client: client.modify(inserts=inserts)
-    )
+    result = task_backends["default"].app.client._run(lambda client: client.modify(inserts=inserts))
     return str(result.inserted[0].id)
 
 

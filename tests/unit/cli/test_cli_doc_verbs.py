@@ -99,7 +99,7 @@ def test_modify_passes_doc_parts_unchanged(tmp_path):
         send_modification=Modified(inserted=[], changed=[], docs_inserted=[DOC], docs_changed=[DOC])
     )
     ran = invoke(client, "modify", str(tmp_path / "plan.json"))
-    ((request, _key),) = (given for name, given, _ in client.calls if name == "send_modification")
+    ((request, _key),) = (given for name, given, _ in client.calls if name == "_send_modification")
     assert json.loads(encode(request, "json")) == document
     assert ran.err == "3 changes of docs made\n"
 

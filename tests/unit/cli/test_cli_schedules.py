@@ -98,7 +98,7 @@ def test_schedules_pause_names_unknown_schedule(jobs):
 
 def test_schedules_marks_schedule_removed_from_code(jobs, monkeypatch):
     jobs.advance()
-    config = replace(report.config, schedule=None)
+    config = replace(report._config, schedule=None)
     monkeypatch.setattr(report, "_config", config)
     for _ in range(6):  # until no worker with the old code answers
         jobs.advance("1m")

@@ -362,12 +362,12 @@ def test_work_rejects_apps_with_different_urls_unless_overridden(tmp_path, monke
 
 def test_work_url_applies_to_clients_opened_by_job_code(tmp_path, monkeypatch):
     (tmp_path / "open_shop.py").write_text(
-        "import raftq\nnodes = raftq.Client().destination\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
+        "import raftq\nnodes = raftq.Client()._destination\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
     )
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     invoke(Nowhere(), "work", "open_shop", "--url", "raftq://n3:1")
-    assert sys.modules["open_shop"].nodes == raftq.Client("raftq://n3:1").destination
+    assert sys.modules["open_shop"].nodes == raftq.Client("raftq://n3:1")._destination
 
 
 class Connecting:
@@ -478,7 +478,7 @@ def test_bench_prints_three_line_summary():
 
 def test_open_async_creates_separate_transports() -> None:
     client = open_client("raftq://127.0.0.1:1")
-    first, second = client.open_async(), client.open_async()
+    first, second = client._open_async(), client._open_async()
     assert first._calls._transport is not second._calls._transport
 
 

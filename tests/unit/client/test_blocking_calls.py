@@ -338,7 +338,6 @@ with raftq.Client(sys.argv[1]) as client:
 async def test_blocking_connections_are_not_shared_after_fork(node, call):
     program = f"""
 import asyncio, os, sys, raftq
-from raftq.client.sync_client import acall_on
 client = raftq.Client(sys.argv[1])
 {call}, {call}
 pid = os.fork()

@@ -21,9 +21,9 @@ def _clean(monkeypatch):
 
 def test_credentials_prefer_argument_then_url_then_environment(monkeypatch):
     monkeypatch.setenv("RAFTQ_TOKEN", "of-environment")
-    assert raftq.Credentials(token="given")._with_defaults("of-url").secret() == "given"
-    assert raftq.Credentials()._with_defaults("of-url").secret() == "of-url"
-    assert raftq.Credentials()._with_defaults().secret() == "of-environment"
+    assert raftq.Credentials(token="given")._with_defaults("of-url")._secret() == "given"
+    assert raftq.Credentials()._with_defaults("of-url")._secret() == "of-url"
+    assert raftq.Credentials()._with_defaults()._secret() == "of-environment"
 
 
 def test_credentials_reread_token_file_each_time(monkeypatch, tmp_path):
@@ -31,9 +31,9 @@ def test_credentials_reread_token_file_each_time(monkeypatch, tmp_path):
     file.write_text("first\n")
     monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(file))
     credentials = raftq.Credentials()._with_defaults()
-    assert credentials.secret() == "first"
+    assert credentials._secret() == "first"
     file.write_text("second")
-    assert credentials.secret() == "second"
+    assert credentials._secret() == "second"
 
 
 def test_credentials_do_not_pair_given_cert_with_environment_key(monkeypatch):

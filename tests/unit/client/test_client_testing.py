@@ -162,7 +162,7 @@ async def test_memory_queue_allows_freeing_waiting_claim_during_other_call():
             return super().time_ms()
 
     queue = MemoryQueue(clock=Clock())
-    claim = queue.call("claim", ClaimRequest(queues=["q"], wait_ms=1_000))
+    claim = queue._call("claim", ClaimRequest(queues=["q"], wait_ms=1_000))
     claim.send(None)
     queue.clock.waiting = claim
     client = queue.async_client()

@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 import raftq
-from raftq.client.sync_client import run_on
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.api import Transport
 
@@ -85,7 +84,7 @@ def test_client_collected_in_own_thread_closes_connections():
 
     connections = Connections()
     forgotten = [raftq.Client(transport=connections)]
-    loop, thread = run_on(forgotten[0], where)
+    loop, thread = forgotten[0]._run(where)
     loop.call_soon_threadsafe(forgotten.clear)  # the collector may run anywhere
     thread.join(30)
     assert connections.is_closed

@@ -63,7 +63,7 @@ def test_doc_write_on_behalf_of_holder_keeps_holder_as_claimant() -> None:
     assert held_set.claimant == "w1"
 
 
-def test_transact_bumps_set_version_once() -> None:
+def test_modify_bumps_set_version_once() -> None:
     table = DocTable()
     a, b = table.transact(doc_inserts=[doc("a"), doc("b")]).docs_inserted
     done = table.transact(
@@ -101,7 +101,7 @@ def test_doc_write_without_lease_releases_set() -> None:
     assert (changed.claimant, changed.at) == ("", START_MS)
 
 
-def test_transact_uses_longest_lease_of_its_doc_writes() -> None:
+def test_modify_uses_longest_lease_of_its_doc_writes() -> None:
     table = DocTable()
     parts = [doc("a", arrival=op.LEASE, ms=5), doc("b", arrival=op.LEASE, ms=50), doc("c")]
     assert {row.at for row in table.transact(doc_inserts=parts).docs_inserted} == {START_MS + 50}
@@ -117,7 +117,7 @@ def test_doc_change_succeeds_after_other_lease_expires() -> None:
 # --- what does not hold --------------------------------------------------------------------------------
 
 
-def test_transact_reports_every_failed_part_and_changes_nothing() -> None:
+def test_modify_reports_every_failed_part_and_changes_nothing() -> None:
     table = DocTable()
     table.put_doc("old")
     table.hold("held", claimant="w2")
@@ -198,7 +198,7 @@ def test_doc_write_by_set_holder_succeeds() -> None:
         {"inserts": [op.Insert("/q", "t")], "deletes": [op.Target("t", 0)]},
     ],
 )
-def test_transact_rejects_contradictory_parts(parts: dict[str, list[object]]) -> None:
+def test_modify_rejects_contradictory_parts(parts: dict[str, list[object]]) -> None:
     assert DocTable().refusal(transact(**parts)).code == "invalid"  # type: ignore[arg-type]
 
 
@@ -391,7 +391,7 @@ def test_claim_docs_rejects_oversized_response(
 # --- with tasks ----------------------------------------------------------------------------------------------------
 
 
-def test_transact_changes_tasks_and_docs_atomically() -> None:
+def test_modify_changes_tasks_and_docs_atomically() -> None:
     table = DocTable()
     made = table.transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d")])
     assert (made.inserted[0].id, made.docs_inserted[0].id) == ("t", "d")
@@ -403,7 +403,7 @@ def test_transact_changes_tasks_and_docs_atomically() -> None:
     assert (done.changed[0].queue, done.docs_changed[0].value) == ("/done", b"1")
 
 
-def test_transact_treats_task_in_other_queue_as_missing() -> None:
+def test_modify_treats_task_in_other_queue_as_missing() -> None:
     table = DocTable()
     for id_ in "abcd":
         table.insert("/q", id_)
@@ -421,7 +421,7 @@ def test_transact_treats_task_in_other_queue_as_missing() -> None:
     table.transact(queues=[(id_, "/q") for id_ in "abcd"], **parts)
 
 
-def test_transact_resets_claim_count() -> None:
+def test_modify_resets_claim_count() -> None:
     table = DocTable()
     table.insert("/q", "t")
     row = table.claim_one("/q")
@@ -433,7 +433,7 @@ def test_transact_resets_claim_count() -> None:
     assert table.claim_one("/q").claims == 1
 
 
-def test_transact_dry_run_predicts_outcome_and_changes_nothing() -> None:
+def test_modify_dry_run_predicts_outcome_and_changes_nothing() -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.put_doc("d")
@@ -453,7 +453,7 @@ def test_transact_dry_run_predicts_outcome_and_changes_nothing() -> None:
     assert table.ask(queries.DryRun(operation)).code == "dependency"
 
 
-def test_transact_failure_names_claimant_of_held_task() -> None:
+def test_modify_failure_names_claimant_of_held_task() -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.claim_one("/q", claimant="w2")

@@ -123,7 +123,7 @@ def test_docs_query_is_incremental_and_point_in_time(
 # --- keys, snapshots --------------------------------------------------------------------------------------------------
 
 
-def test_transact_retry_returns_first_outcome() -> None:
+def test_modify_retry_returns_first_outcome() -> None:
     table = DocTable()
     operation = transact(
         key="k",

@@ -30,7 +30,7 @@ def running(*ids: str) -> Machine:
     return machine
 
 
-def test_transact_attaches_each_result_to_its_task() -> None:
+def test_modify_attaches_each_result_to_its_task() -> None:
     finish = MODIFY._replace(
         deletes=[op.Delete("a", 1), op.Delete("b", 1, op.DeleteOptions(result=b"{}"))]
     )
@@ -72,7 +72,7 @@ def test_keys_of_lists_sets_in_range() -> None:
     assert machine.docs.keys_of(query._replace(namespace="other")) == []
 
 
-@pytest.event.parametrize(
+@pytest.mark.parametrize(
     ("value", "expected"),
     [
         (b"null", [DEFAULT_HISTORY_MS]),

@@ -55,7 +55,7 @@ def collect(table: WorkflowTable, after_ms: int) -> None:
 
 
 def test_limits_of_the_client_are_those_of_the_state_machine():
-    assert (wire.MAX_STREAM_BYTES, wire.EVENT_BYTES) == (streams.MAX_STREAM_BYTES, MAIL_BYTES)
+    assert wire.EVENT_BYTES == MAIL_BYTES
 
 
 def test_emit_appends_in_order_and_keeps_version_and_kind(table):

@@ -32,7 +32,7 @@ async def intervals_until_write(loop: VirtualLoop, snapshot_in: int | None, busy
     return intervals
 
 
-@pytest.event.parametrize(
+@pytest.mark.parametrize(
     ("snapshot_in", "busy_for", "expected"),
     [(None, 0, 1), (None, 2, 3), (None, sys.maxsize, keeper.MAX_INTERVALS), (2, sys.maxsize, 2)],
 )
@@ -44,7 +44,7 @@ def test_history_postpones_a_write_only_while_it_is_busy_and_could_replay_the_ev
         assert runner.run(intervals_until_write(loop, snapshot_in, busy_for)) == expected
 
 
-@pytest.event.asyncio
+@pytest.mark.asyncio
 async def test_write_stores_every_part_of_a_large_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "_PART_BYTES", 3_000)
     log = Log()

@@ -31,7 +31,7 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.tenants import Quotas
 from raftq_cluster.service.refusals import Refusal
 
-pytestmark = pytest.event.asyncio
+pytestmark = pytest.mark.asyncio
 SPACE = Space(Limits().max_stored_bytes, with_caps=lambda modify: modify)
 
 
@@ -178,7 +178,7 @@ async def test_marked_drops_oldest_entries_when_buffer_is_full(
     assert [gap.until for gap in (await node.page()).gaps] == [log.time_ms - 2]
 
 
-async def test_marked_omits_values_of_prefix_that_floods_buffer(
+async def test_record_history_omits_values_of_prefix_that_floods_buffer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(recorder, "MAX_BUFFER_BYTES", 200_000)
@@ -289,7 +289,7 @@ async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
     assert found == [(b"", ["value"]), (b'"in memory"', []), (b'"on disk"', [])]
 
 
-@pytest.event.parametrize("intact", [3, 1])
+@pytest.mark.parametrize("intact", [3, 1])
 async def test_marked_loads_a_journal_from_disk_up_to_a_damaged_chunk(
     monkeypatch: pytest.MonkeyPatch, intact: int
 ) -> None:
@@ -334,7 +334,7 @@ async def test_damaged_file_is_replaced_and_filled_from_peer(tmp_path: Path) -> 
     await node.history.stop()
 
 
-@pytest.event.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(25))
 async def test_replicas_show_every_record_or_a_gap_and_never_a_deleted_one(  # noqa: C901 - a branch for each action
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -418,7 +418,7 @@ async def test_repair_fills_quiet_prefix_from_peer_that_has_evicted_another() ->
     assert await new.page() == await peer.page()
 
 
-@pytest.event.parametrize(
+@pytest.mark.parametrize(
     ("queue", "gaps"),
     [
         ("/billing/*", []),

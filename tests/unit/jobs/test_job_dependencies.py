@@ -178,7 +178,7 @@ def test_enqueue_rejects_unkept_or_too_many_dependencies() -> None:
 
 def test_prepare_deduplicates_dependencies() -> None:
     pictures = [thumbnail.job(str(number)) for number in range(999)]
-    _, insert = publish.options(after=pictures).prepare((pictures,), {})
+    _, insert = publish.options(after=pictures)._prepare((pictures,), {})
     assert len(insert.after) == 999
 
 

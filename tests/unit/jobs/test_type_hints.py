@@ -177,7 +177,7 @@ def test_job_rejects_arguments_and_results_that_would_change_in_transit() -> Non
 
 
 def test_arguments_accept_asterisks_that_are_not_masked_secret() -> None:
-    _, insert = sign_up.prepare((Login(name="*****", password=SecretStr("")),), {})
+    _, insert = sign_up._prepare((Login(name="*****", password=SecretStr("")),), {})
     assert insert.value == {"login": {"name": "*****", "password": ""}}
 
 

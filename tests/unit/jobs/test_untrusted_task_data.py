@@ -66,7 +66,7 @@ def decoded(hint: Any, value: object, *path: str | int, zone: str = "Europe/Berl
 
     take.__annotations__["argument"] = hint
     document = {"argument": value, "#": {"zones": {zone: [["argument", *path]]}}}
-    return raftq.App("/shop").job(take).arguments.decode(document, decode_custom)[0][0]
+    return raftq.App("/shop").job(take)._arguments.decode(document, decode_custom)[0][0]
 
 
 def test_zones_reach_no_global_variable() -> None:
@@ -203,7 +203,7 @@ def test_variable_keywords_replace_no_declared_argument() -> None:
     def refund(*, cents: int, **notes: str) -> None: ...
 
     with pytest.raises(TypeError, match="notes repeats the argument cents"):
-        refund.arguments.decode({"cents": 1, "notes": {"cents": "all"}}, decode_custom)
+        refund._arguments.decode({"cents": 1, "notes": {"cents": "all"}}, decode_custom)
 
 
 def test_job_argument_needs_queue_that_is_text() -> None:

@@ -77,6 +77,7 @@ async def test_two_of_three_nodes_continue_with_one_skewed_clock(cluster):
     assert isinstance((await cluster.do("n1", put("a")))[0], Modified)
     await cluster.end("n3")
     await cluster.start("n2")
+    await cluster.until_ready()  # the skewed node stands for election last
     assert isinstance((await cluster.do("n1", put("b")))[0], Modified)
 
 

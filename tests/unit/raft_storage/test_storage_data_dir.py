@@ -150,7 +150,7 @@ def test_open_rejects_directory_with_missing_identity() -> None:
     disk = established()
     disk.make_directory(DATA / "journal")
     disk.remove(DATA / IDENTITY_NAME)
-    with pytest.raises(WrongOwnerError, match=r"holds 'wal' but no node\.toml"):
+    with pytest.raises(WrongOwnerError, match=r"holds 'journal' but no node\.toml"):
         DataDir.open(disk, DATA)
 
 

@@ -123,7 +123,7 @@ def test_sql_insert_cannot_forge_what_workers_write(task: dict[str, Any]) -> Non
         fields=json.dumps({"queue": task["queue"], "id": "t"}),
         value=json.dumps(task.get("value")).encode(),
     )
-    admit = SqlInsertValidator(Limits()).admit
+    admit = SqlInsertValidator(Limits()).validate
     assert "needs the permission change" in admit(row)
     assert not isinstance(admit(row._replace(may_change=True)), str)
 

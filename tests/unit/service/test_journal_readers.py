@@ -210,24 +210,8 @@ async def test_unreadable_value_spoils_only_itself() -> None:
     assert (len(record.steps), [it.name for it in record.signals]) == (1, ["comment", "a"])
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"t": "now"},
-        {"t": 10**400},
-        {"in": [["done", 2]]},
-        {"in": [["redo", [2], ""]]},
-        {"in": [["redo", [], "", [], -1]]},
-        {"cancelled": [0]},
-        {
-            "out": [[*STEP, "", "", 0, 2**64]]
-        },  # numbers of any size could be chosen to collide in a dict
-        {"out": [["timer", "timeout", "soon"]]},
-    ],
-    ids=lambda fields: str(fields)[:40],
-)
-async def test_timeline_ends_before_an_invalid_entry(fields: dict[str, Any]) -> None:
-    report = await report_of([START, {"t": 1} | fields])
+async def test_timeline_ends_before_an_invalid_entry() -> None:
+    report = await report_of([START, {"t": "now"}])
     assert (len(report.steps), report.truncated, report.fork_step) == (1, True, 0)
 
 

@@ -64,3 +64,8 @@ def test_signal_log_with_only_keeps_no_other_signal():
     others = [paid("a"), Signal("sent", Raw(b"1"), "b"), Seen([paid("c").identity()])]
     log = signals.SignalLog([Entry(1, [*others, paid("b")], read={"2 paid": True})], paid("b"))
     assert (states_of(log), log.earlier, log.digest) == (["consumed"], {}, paid().digest())
+
+
+def test_signal_log_finds_the_digest_of_a_signal_before_the_restart():
+    seen = Seen([paid("a").identity(), paid("b").identity()], digests=["one", "two"])
+    assert signals.SignalLog([Entry(1, [seen])], only=paid("b")).digest == "two"

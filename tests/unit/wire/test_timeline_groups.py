@@ -14,7 +14,7 @@ def test_timeline_says_how_each_wait_for_a_signal_has_ended():
         Entry(3, read={"1 refusal": True}, waiting=[["paid"], ["late"]]),
         Entry(9, [Done(1)], waiting=[["last"]]),
     ]
-    waits = wire.timeline(entries).signal_waits
+    waits = wire.timeline_of(entries).signal_waits
     assert [(it.names[0], it.state, it.started, it.ended, it.timer) for it in waits] == [
         ("paid", "timed_out", 1, 9, 1),
         ("approval", "received", 1, 3, 0),
@@ -29,7 +29,7 @@ def test_timeline_sums_up_a_map_by_the_run_times_of_its_children():
         Entry(90, [Done(1, ran=(2, 30)), Done(2, ran=(70, 10)), Stopped(3), Redo([3], "")]),
         Entry(91, commands=[CHILD]),
     ]
-    timeline = wire.timeline(entries)
+    timeline = wire.timeline_of(entries)
     assert (timeline.steps[1].began, timeline.steps[1].ended) == (70, 80)
     assert timeline.maps == [
         wire.TimelineMap(number=1, name="/shop/ocr", items=5, started=1, open=1, done=2, slowest=1)

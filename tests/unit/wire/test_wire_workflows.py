@@ -21,7 +21,7 @@ def test_entry_survives_encoding():
 
 
 def test_timeline_has_times_attempts_and_outcomes():
-    pay, _, _, pack, ship = wire.timeline(ENTRIES).steps
+    pay, _, _, pack, ship = wire.timeline_of(ENTRIES).steps
     assert (pay.started, pay.ended, json.decode(pay.result), pay.worker) == (
         1,
         4,
@@ -43,7 +43,7 @@ def test_timeline_has_times_attempts_and_outcomes():
 def test_timeline_ends_the_backoff_of_a_step_at_its_requeue():
     requeue = wire.Entry(4, [wire.Requeued(1)])
     for entries, due in [(ENTRIES[:2], 7), ([*ENTRIES[:2], requeue], 4)]:
-        assert wire.timeline(entries).steps[0].retries[0].retry_at == due
+        assert wire.timeline_of(entries).steps[0].retries[0].retry_at == due
 
 
 def test_signal_log_has_each_signal_id_once():
@@ -55,7 +55,7 @@ def test_signal_log_has_each_signal_id_once():
 
 
 def test_timeline_shows_cancelled_timers():
-    timers = wire.timeline(ENTRIES).steps[1:3]
+    timers = wire.timeline_of(ENTRIES).steps[1:3]
     assert [(step.state, step.ended) for step in timers] == [("cancelled", 5), ("open", 0)]
 
 

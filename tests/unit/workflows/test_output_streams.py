@@ -142,17 +142,17 @@ def test_emit_is_stored_once_after_unknown_outcome(app, jobs):
     @app.job
     async def answer() -> None:
         error = raftq.OutcomeUnknown("lost")
-        call = jobs.queue.call
+        call = jobs.queue._call
 
         async def lose_response(verb, document):
             response = await call(verb, document)
             if getattr(document, "emits", None):
-                del jobs.queue.call
+                del jobs.queue._call
                 error.idempotency_key = document.idempotency_key
                 raise error
             return response
 
-        jobs.queue.call = lose_response
+        jobs.queue._call = lose_response
         emit(1, 2)
 
     handle = answer.enqueue()
@@ -219,7 +219,7 @@ async def test_thousand_chunks_a_second_take_at_most_25_log_entries_a_second(app
         indexes.append(machine.index)
 
     async with queue.async_client() as client:
-        id_ = (await client.modify(inserts=[answer.prepare((), {})[1]])).inserted[0].id
+        id_ = (await client.modify(inserts=[answer._prepare((), {})[1]])).inserted[0].id
         async with serving(app.worker(client=client)):
             events = await client.stream(id_, wait="1h")
             while events[-1].type != "end":

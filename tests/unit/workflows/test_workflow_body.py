@@ -18,7 +18,7 @@ ASYNC_CALLS = {
     "astream": lambda order: anext(order.job("7").astream()),
     "alist": lambda order: order.alist(),
     "aenqueue": lambda order: order.aenqueue(),
-    "AsyncClient": lambda order: order.app.client.open_async().put("/other", 1),
+    "AsyncClient": lambda order: order.app.client._open_async().put("/other", 1),
 }
 CALLS = {
     "send": lambda order: order.job("7").send("paid"),

@@ -591,6 +591,6 @@ def test_retry_of_fork_starts_nothing_even_if_the_fork_is_gone(app, jobs, log):
     for _ in range(3):
         jobs.advance("5s")
         request = ForkWorkflowRequest(id=handle.id, step=1, idempotency_key="k")
-        asyncio.run(jobs.queue.call("fork_workflow", request))
+        asyncio.run(jobs.queue._call("fork_workflow", request))
     jobs.advance("5s")
     assert log == ["charge"] * 2

@@ -11,7 +11,7 @@ from raftq.workflows import runner
 @pytest.fixture
 def requests(jobs, monkeypatch):
     """The verb and the size of each request."""
-    seen, call = [], jobs.queue.call
+    seen, call = [], jobs.queue._call
 
     async def record(verb, document):
         seen.append((verb, len(encode(document, "json"))))

@@ -139,30 +139,30 @@ def test_retry_of_fork_by_key_does_not_fork_the_fork(jobs, shop, order):
     request = ForkWorkflowRequest(workflow=order.queue, key="7", step=2, idempotency_key="k")
     for _ in range(3):
         jobs.advance("1s")
-        asyncio.run(jobs.queue.call("fork_workflow", request))
+        asyncio.run(jobs.queue._call("fork_workflow", request))
     assert shop.names == ["charge", "ship", "ship"]
 
 
 def test_retry_of_fork_by_key_does_not_fork_a_later_use_of_the_key(jobs, shop, order):
     run(jobs, order.options(key="7").enqueue())
     request = ForkWorkflowRequest(workflow=order.queue, key="7", step=2, idempotency_key="k")
-    _, first = asyncio.run(jobs.queue.call("fork_workflow", request))
+    _, first = asyncio.run(jobs.queue._call("fork_workflow", request))
     run(jobs, order.job("7")).fork(2)
     jobs.advance("1s")
-    assert asyncio.run(jobs.queue.call("fork_workflow", request))[1] == first
+    assert asyncio.run(jobs.queue._call("fork_workflow", request))[1] == first
     assert run(jobs, shop).names == ["charge", "ship", "ship", "ship"]
 
 
 def test_fork_with_an_old_idempotency_key_neither_finds_nor_repeats_the_old_fork(jobs, shop, order):
     request = ForkWorkflowRequest(workflow=order.queue, key="7", step=2, idempotency_key="k")
     run(jobs, order.options(key="7").enqueue())
-    asyncio.run(jobs.queue.call("fork_workflow", request))
+    asyncio.run(jobs.queue._call("fork_workflow", request))
     jobs.advance("1h")
     with pytest.raises(raftq.InvalidRequest, match="idempotency key"):
-        asyncio.run(jobs.queue.call("fork_workflow", request))
+        asyncio.run(jobs.queue._call("fork_workflow", request))
     jobs.advance("2d")  # the fork is deleted
     run(jobs, order.options(key="7").enqueue())
-    asyncio.run(jobs.queue.call("fork_workflow", request))
+    asyncio.run(jobs.queue._call("fork_workflow", request))
     jobs.advance("1s")
     assert len({key for name, key in shop.calls if name == "ship"}) == 4
 

@@ -55,7 +55,7 @@ def test_deleting_workflow_deletes_its_journal_and_its_mail(app, jobs, backend, 
     if is_finished:
         jobs.advance()
     assert ADDRESS in repr(list(backend._machine.snapshot()))
-    delete_all(app.client, done_queue(order.queue) * is_finished)
+    delete_all(app.client, done_queue(order.queue) if is_finished else order.queue)
     assert ADDRESS not in repr(list(backend._machine.snapshot()))
 
 
@@ -98,9 +98,9 @@ def test_deleting_finished_workflows_frees_a_full_store(app, jobs, backend):
     jobs.advance()
     limit_store(jobs, backend, -100_000)
     with pytest.raises(raftq.Overloaded):
-        asyncio.run(jobs.queue.call("modify", insert_request()))
+        asyncio.run(jobs.queue._call("modify", insert_request()))
     delete_all(app.client, done_queue(order.queue))
-    asyncio.run(jobs.queue.call("modify", insert_request()))
+    asyncio.run(jobs.queue._call("modify", insert_request()))
 
 
 def insert_request():

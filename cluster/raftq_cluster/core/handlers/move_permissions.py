@@ -57,12 +57,12 @@ def facts_of(state: State) -> Facts:
 def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, int, str]]:
     """Yield what a modification needs beyond ``required_permissions``: a task's id, any one of some bits, and a queue."""
     more = op.more_of(modify)
-    journaled = [
+    rewritten = [
         *[append[APPEND_ID] for append in more.appends],
         *[trim[TRIM_ID] for trim in more.trims],
     ]
     written = {
-        *journaled,
+        *rewritten,
         *[post[POST_ID] for post in more.posts],
         *[emit[EMIT_ID] for emit in more.emits],
     }
@@ -73,18 +73,18 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
             gets_logs = has_status or row.id in written or ("" in written and row.kind == WORKFLOW)
             for permission, queue in _of_move(row, change, change.queue, facts, gets_logs):
                 yield row.id, permission, queue
-    for (
-        id_,
-        _,
-        _,
-    ) in modify.deletes:  # any client can give the holder's name, and that delete is a success
+        elif row is not None and row.origin and change.value is not None:
+            if facts.has_logs(row.id) or op.ChangeOptions(*change.options).cancel:
+                rewritten.append(row.id)
+    # Any client can give the holder's name, and that delete is a success.
+    for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
         if row is not None and is_by_holder and owes_outcome(row.optional):
             yield id_, CHANGE, row.queue
-    # A requeue or a cancellation takes a dead letter's journal to the workers of its function or origin.
+    # A requeue or a cancellation takes a dead letter's journal and value to the workers of its function or origin.
     inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
-    for id_ in dict.fromkeys(journaled):
+    for id_ in dict.fromkeys(rewritten):
         row = facts.row(id_)
         for queue in (inserted.get(id_, ""),) if row is None else (row.queue, row.origin):
             if queue:

@@ -1,0 +1,57 @@
+"""Reading a journal that any client may have written."""
+
+import pytest
+from msgspec import Raw, json
+
+from raftq.wire.journal import forks
+from raftq.wire.journal.entries import UNREADABLE, readable, valid_entries
+
+STEP = ["step", "s", [1]]
+START = {"t": 1, "in": [["start", {}, "seed"]], "out": [STEP]}
+
+
+def read(*entries, max_items=100):
+    return valid_entries(map(json.encode, entries), max_items)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"t": "now"},
+        {"t": 10**400},
+        {"in": [["done", 2]]},
+        {"in": [["redo", [2], ""]]},
+        {"in": [["redo", [], "", [], -1]]},
+        {"cancelled": [0]},
+        {
+            "out": [[*STEP, "", "", 0, 2**64]]
+        },  # numbers of any size could be chosen to collide in a dict
+        {"out": [["timer", "timeout", "soon"]]},
+    ],
+    ids=lambda fields: str(fields)[:40],
+)
+def test_valid_entries_ends_before_an_invalid_entry(fields):
+    assert len(read(START, {"t": 1} | fields, {"t": 2})) == 1
+
+
+def test_valid_entries_counts_entries_events_and_commands():
+    assert [len(read(START, START, max_items=it)) for it in (2, 5, 6)] == [0, 1, 2]
+
+
+def test_valid_entries_keeps_no_decoded_values():
+    error = {"classes": ["builtins.KeyError"], "text": "a", "args": ["a"]}
+    events = [["failed", 1, error], ["redo", [1], ""], ["done", 1, 7, {"UTC": [[]]}]]
+    first, second = read(START, {"t": 2, "in": events})
+    failed, _, done = second.events
+    assert first.commands[0].arguments == Raw(b"[1]")
+    assert (failed.error.args, done.zones) == (Raw(b'["a"]'), Raw(b'{"UTC":[[]]}'))
+
+
+def test_readable_replaces_what_clients_cannot_decode():
+    assert [json.decode(readable(it)) for it in (b"[1]", b"1e999")] == [[1], UNREADABLE]
+
+
+def test_default_step_is_zero_once_its_searches_are_used_up(monkeypatch):
+    assert forks.default_step(read(START)) > 0
+    monkeypatch.setattr(forks, "_MAX_SEARCHES", 0)
+    assert forks.default_step(read(START)) == 0
