@@ -84,6 +84,7 @@ _NOT_SHARED: Final = """
     backends.postgres.log_connection MAX_ROWS MAX_BYTES
     backends.postgres.snapshots MAX_PART_BYTES
     backends.postgres.values MAX_BYTES MAX_VALUES
+    backends.values.source MAX_DAMAGED
     backends.state_import MAX_IN_FLIGHT
     core.field_types MAX_NUMBER
     core.handlers.leases MAX_CLAIM_BYTES

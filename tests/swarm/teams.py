@@ -238,9 +238,9 @@ class _Checker:
                 "a task changes", CHANGE | (DELETE if row.queue != was.queue else 0), was.queue
             )
 
-    def _names_destination(self, id_: str) -> bool:
+    def _names_destination(self, row: TaskRow) -> bool:
         changes = starmap(op.Change, op.Modify(*self._operation).changes)
-        return any(change.id == id_ and change.queue is not None for change in changes)
+        return any((change.id, change.queue) == (row.id, row.queue) for change in changes)
 
     def _check_move(self, old: _Seen, new: _Seen) -> None:
         was, row = old.row, new.row
@@ -250,7 +250,7 @@ class _Checker:
         )
         if is_return and is_cancelled and (row.value, new.journal) == (was.value, old.journal):
             return  # the state machine has taken a dead letter back, for its undos or to end it
-        if is_return and is_cancelled and not self._names_destination(row.id):
+        if is_return and is_cancelled and not self._names_destination(row):
             for queue in (was.queue, was.origin):
                 self._needs("a dead letter is rewritten on its way back", CHANGE, queue)
             return

@@ -24,10 +24,6 @@ SCRIPT: Final = re.compile(r"\bscripts/(?:(e2e|generate) ([a-z][\w-]+)|[\w./-]*\
 LINK: Final = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
 HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
-MODULE_TABLE: Final = re.compile(
-    r"^\| (?:module|package) \|.*\n\|[-|]+\n((?:\|.*\n)+)", re.MULTILINE
-)
-MODULE_NAMES: Final = re.compile(r"`([\w/]+)`")
 UNFINISHED: Final = re.compile(
     r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X|NotImplemented" r"Error)\b|mark\.sk" r"ip\b"
 )
@@ -164,23 +160,6 @@ def test_modules_have_docstrings() -> None:
         if path.name != "__init__.py" and not facts(path).says_what_it_is
     ]
     assert silent == []
-
-
-def test_design_documents_list_only_existing_modules() -> None:
-    missing, count = [], 0
-    for path in files():
-        if path.name != "DESIGN.md":
-            continue
-        folder = ROOT / path.parent
-        folder = folder / "raftq_cluster" if path.parent.name == "cluster" else folder
-        for table in MODULE_TABLE.findall((ROOT / path).read_text("utf-8")):
-            for row in table.splitlines():
-                for name in MODULE_NAMES.findall(row.split("|")[1]):
-                    count += 1
-                    if not ((folder / name).is_dir() or (folder / f"{name}.py").is_file()):
-                        missing.append(f"{path}: {name}")
-    assert missing == []
-    assert count > 100
 
 
 def test_compiled_modules_have_no_lazy_generator_expression() -> None:

@@ -69,8 +69,8 @@ from raftq_cluster.core.tables.task_fields import (
     NO_WORK,
     PLAIN,
     Work,
-    shared_fields_of,
-    shared_fields_with,
+    shared_of,
+    shared_with,
     work_of,
 )
 from raftq_cluster.core.tables.task_keys import TaskKeys
@@ -325,9 +325,7 @@ class State:
             self.offered.add(task, value)
         if attempt or priority or err or group or optional:
             optional = as_inserted(optional, queue.name) if optional else optional
-            task.shared = shared_fields_with(
-                kind, encoding, attempt, priority, group, optional, err
-            )
+            task.shared = shared_with(kind, encoding, attempt, priority, group, optional, err)
             self.overhead.size_bytes += shared_bytes(task.shared)
             if group:
                 self.rate_limits.prepare_group(queue, group)
@@ -577,7 +575,7 @@ class State:
         self.save(task)
         self.uncount_contents(task)
         optional = with_fields(task.shared.optional, **fields)
-        task.shared = shared_fields_of(task.row()._replace(optional=optional))
+        task.shared = shared_of(task.row()._replace(optional=optional))
         self.count_contents(task)
 
     # --- the end of a task -----------------------------------------------------------------------

@@ -96,7 +96,9 @@ def test_modify_passes_doc_parts_unchanged(tmp_path):
     }
     (tmp_path / "plan.json").write_text(json.dumps(document))
     client = RecordingClient(
-        send_modification=Modified(inserted=[], changed=[], docs_inserted=[DOC], docs_changed=[DOC])
+        _send_modification=Modified(
+            inserted=[], changed=[], docs_inserted=[DOC], docs_changed=[DOC]
+        )
     )
     ran = invoke(client, "modify", str(tmp_path / "plan.json"))
     ((request, _key),) = (given for name, given, _ in client.calls if name == "_send_modification")

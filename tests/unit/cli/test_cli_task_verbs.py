@@ -385,7 +385,7 @@ def test_modify_sends_every_part_of_document():
         "depends": [{"id": "w", "version": 5}],
     }  # fmt: skip
     modified = Modified(inserted=[task("n")], changed=[task("x", 3)])
-    client = RecordingClient(send_modification=modified)
+    client = RecordingClient(_send_modification=modified)
     ran = invoke(client, "modify", "-", stdin=json.dumps(document))
     assert ran.code == 0, ran.err
     request, key = client.calls[0][1]

@@ -51,9 +51,11 @@ def test_move_into_another_app_makes_no_dead_letter_without_change():
     assert table.accepted(move, header=op.Header(grants=(MOVE,))).changed[0].origin == ""
 
 
-@pytest.mark.parametrize("cancel", ["", "why"])
-def test_new_value_of_a_dead_lettered_workflow_needs_change_on_its_origin(cancel):
+@pytest.mark.parametrize(
+    "more", [{}, {"cancel": "why"}, {"cancel": "why", "queue": "/app/dead/err"}]
+)
+def test_new_value_of_a_dead_lettered_workflow_needs_change_on_its_origin(more):
     table = WorkflowTable()
     table.accepted(changing(table.started(), queue="/app/dead", err="boom"))
-    rewrite = changing(table.task("flow"), value=b"1", cancel=cancel, force=True)
+    rewrite = changing(table.task("flow"), value=b"1", force=True, **more)
     assert needs_change_on(QUEUE, table, rewrite, ("/app/dead", CHANGE))

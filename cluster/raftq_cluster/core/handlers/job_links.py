@@ -33,7 +33,7 @@ from raftq_cluster.core.positions import INSERT_ID, INSERT_OPTIONAL, INSERT_OPTI
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, need_name
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_fields import shared_fields_of
+from raftq_cluster.core.tables.task_fields import shared_of
 
 _TOO_MANY: Final = Refused(
     "too_large",
@@ -149,7 +149,7 @@ def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
 
 def _set_after(state: State, task: Task, after: str) -> None:
     """Give links to a task that has none. The transaction has just written it, so it needs no ``State.save``."""
-    task.shared = shared_fields_of(task.row()._replace(after=after))
+    task.shared = shared_of(task.row()._replace(after=after))
     task.queue.index_delayed(task)
     state.add_links(task)
 

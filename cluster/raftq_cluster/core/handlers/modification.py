@@ -79,7 +79,7 @@ from raftq_cluster.core.positions import (
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_fields import shared_fields_of, work_of
+from raftq_cluster.core.tables.task_fields import shared_of, work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 
@@ -473,5 +473,5 @@ def _overwrite(task: Task, row: TaskRow) -> None:
     task.at = row[TASK_ROW_AT]
     task.value = row[TASK_ROW_VALUE]
     task.serial = row[TASK_ROW_SERIAL]
-    task.shared = shared_fields_of(row)
+    task.shared = shared_of(row)
     task.work = work_of(row)

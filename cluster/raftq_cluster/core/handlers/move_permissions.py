@@ -73,9 +73,8 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
             gets_logs = has_status or row.id in written or ("" in written and row.kind == WORKFLOW)
             for permission, queue in _of_move(row, change, change.queue, facts, gets_logs):
                 yield row.id, permission, queue
-        elif row is not None and row.origin and change.value is not None:
-            if facts.has_logs(row.id) or op.ChangeOptions(*change.options).cancel:
-                rewritten.append(row.id)
+        if row is not None and _rewrites_dead_letter(row, change, facts):
+            rewritten.append(row.id)
     # Any client can give the holder's name, and that delete is a success.
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
@@ -89,6 +88,11 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
         for queue in (inserted.get(id_, ""),) if row is None else (row.queue, row.origin):
             if queue:
                 yield id_, CHANGE, work_queue_of(queue)
+
+
+def _rewrites_dead_letter(row: TaskRow, change: op.Change, facts: Facts) -> bool:
+    may_return = facts.has_logs(row.id) or op.ChangeOptions(*change.options).cancel != ""
+    return row.origin != "" and change.value is not None and may_return
 
 
 def _of_move(

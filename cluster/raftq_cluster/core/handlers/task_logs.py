@@ -29,7 +29,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_fields import shared_fields_of
+from raftq_cluster.core.tables.task_fields import shared_of
 
 _SAME_LOG_TWICE: Final = Refused("invalid", "a modification trims the same log twice")
 
@@ -119,7 +119,7 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
         if task.shared.kind != WORKFLOW:
             state.save(task)
             state.uncount_contents(task)
-            task.shared = shared_fields_of(task.row()._replace(kind=WORKFLOW))
+            task.shared = shared_of(task.row()._replace(kind=WORKFLOW))
             state.count_contents(task)
             state.workflows.add(task, state.logs_of(id_).status)
         state.append_record(task, LogRecord(ENTRY, state.now_ms, value))

@@ -26,7 +26,7 @@ from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
-from raftq_cluster.core.tables.task_fields import Work, shared_fields_of, work_of
+from raftq_cluster.core.tables.task_fields import Work, shared_of, work_of
 from raftq_cluster.core.tables.task_lists import (
     FIFO,
     RANDOM,
@@ -158,7 +158,7 @@ def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
     task.created = created = row.created
     task.serial = row.serial
     task.at = created if row.at == created else row.at  # one object for both, which saves memory
-    task.shared = shared_fields_of(row)
+    task.shared = shared_of(row)
     task.work = work_of(row)
     task.seq = seq
     task.epoch = epoch

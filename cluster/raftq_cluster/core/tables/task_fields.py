@@ -70,11 +70,11 @@ class Work:
     modified: int
 
 
-def shared_fields_of(row: TaskRow) -> SharedFields:
+def shared_of(row: TaskRow) -> SharedFields:
     """Return the shared fields of the task that a row describes."""
     kind, encoding = row.kind, row.encoding
     if not (row.origin or row.after):
-        return shared_fields_with(
+        return shared_with(
             kind, encoding, row.attempt, row.priority, row.group, row.optional, row.err
         )
     shared = _new_shared_fields(kind, encoding, row.attempt, row.priority, row.group, row.optional)
@@ -84,7 +84,7 @@ def shared_fields_of(row: TaskRow) -> SharedFields:
     return shared
 
 
-def shared_fields_with(
+def shared_with(
     kind: int,
     encoding: int,
     attempt: int,
