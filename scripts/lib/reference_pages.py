@@ -17,7 +17,7 @@ from raftq.cli.commands import BranchingSubcommand, LazyGroup, Subcommand, load
 from raftq.cli.main import root
 from raftq.wire.codes import CODES
 from raftq.wire.events import MEANINGS
-from raftq.wire.names import MAX_QUEUE_BYTES
+from raftq.wire.names import MAX_GROUP_BYTES, MAX_QUEUE_BYTES
 from raftq_cluster.config.settings import OPTIONS, Option
 from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
 from raftq_cluster.core.tables.docs import MAX_EMPTY_SETS
@@ -64,7 +64,7 @@ _FIXED: Final = {
     "max_queue_name_bytes": (MAX_QUEUE_BYTES, "the name of a queue; printable and without spaces"),
     "max_id_bytes": (names.MAX_ID_BYTES, "the id of a task or a doc; printable and without spaces"),
     "max_claimant_bytes": (names.MAX_CLAIMANT_BYTES, "the name of a claimant; printable and without spaces"),
-    "max_group_bytes": (names.MAX_GROUP_BYTES, "the name of a group; printable and without spaces"),
+    "max_group_bytes": (MAX_GROUP_BYTES, "the name of a group; printable and without spaces"),
     "max_key_bytes": (names.MAX_KEY_BYTES, "an idempotency key; printable and without spaces"),
     "max_namespace_bytes": (names.MAX_NAMESPACE_BYTES, "the name of a namespace; printable and without spaces"),
     "max_doc_key_bytes": (names.MAX_DOC_KEY_BYTES, "the key of a doc; any text without NUL"),

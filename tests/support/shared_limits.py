@@ -156,7 +156,7 @@ _NOT_SHARED: Final = """
     service.jobs.actions MAX_TRIES
     service.jobs.listing MAX_QUEUES MAX_PAGES MAX_FAILURES
     service.jobs.rules MAX_CLAIMANT_BYTES
-    service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_GROUP_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
+    service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES
     service.protocol.task_logs MAX_RESULT_NESTING MAX_CHUNKS

@@ -112,6 +112,8 @@ def _number_column(name: str, header: str, *, wide: bool = False, spare: bool = 
 
 def task_state(task: "Task", now_ms: int) -> str:
     """Describe a task's state as the node has reported it. One that is ready, claimed or delayed also has a time."""
+    from raftq.model.tasks import has_lease
+
     if task.state in ("failed", "finished", "cancelled", "blocked", "suspended"):
         return task.state
     if task.at <= now_ms:
@@ -121,8 +123,7 @@ def task_state(task: "Task", now_ms: int) -> str:
     if task.claimed_at:  # the node does not always know it
         return f"claimed for {format_duration(now_ms - task.claimed_at)}"
     left = format_duration(task.at - now_ms)
-    # At version 0, the claimant is only the client that inserted the task (as in EntroQ), and holds no lease.
-    return f"claimed, {left} left" if task.claimant and task.version else f"in {left}"
+    return f"claimed, {left} left" if has_lease(task, now_ms) else f"in {left}"
 
 
 def _value(row: "Task | Doc", _now_ms: int) -> str:

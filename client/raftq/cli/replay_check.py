@@ -37,6 +37,7 @@ class QueueReplay(NamedTuple):
     queue: str
     jobs: int  # how many were checked
     cannot_continue: dict[str, str]  # the reason, by the id of the job
+    is_workflow: bool
 
 
 def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueReplay]:
@@ -76,7 +77,7 @@ def _replay_queue(
 ) -> QueueReplay:
     """Replay the jobs of a function, which the new code may lack."""
     jobs, function = 0, functions.get(queue)
-    cannot_continue = {}
+    cannot_continue, is_workflow = {}, False
     for tasks in _unfinished(client, queue):
         has_journals = isinstance(function, Workflow)
         journals = client._run(partial(_journals, tasks)) if has_journals else {}
@@ -85,8 +86,9 @@ def _replay_queue(
                 is_dead = task.queue != queue
                 cannot_continue[task.id] = f"after a requeue, {why}" if is_dead else why
         jobs += len(tasks)
+        is_workflow |= any(task.kind == "workflow" for task in tasks)
         progress.add(len(tasks))
-    return QueueReplay(queue, jobs, cannot_continue)
+    return QueueReplay(queue, jobs, cannot_continue, is_workflow)
 
 
 def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:

@@ -10,7 +10,10 @@ from raftq.jobs.job_state import (
     PROGRESS,
     RESULT,
     header_of,
+    with_header,
+    without_fields,
 )
+from raftq.model.tasks import has_lease
 from raftq.wire.durations import format_duration
 from raftq.wire.names import is_done_queue, work_queue_of
 from raftq.wire.printable import printable
@@ -45,7 +48,7 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
         yield "state", "cancelled, and its function has not ended yet"
     else:
         yield from _state_fields(task, reason, now_ms)
-    if _has_claimant(task):
+    if task.claimant and task.claims:
         yield "claimant", printable(task.claimant)
     if task.origin:
         yield "failed in", printable(task.origin)
@@ -58,14 +61,10 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
     for name, text in task.headers.items():
         yield "header", printable(f"{name}: {text}")
-    yield "value", _indent(_format_value(task.value))
+    rest = without_fields(header, PROGRESS, RESULT)  # these have their own lines
+    yield "value", _indent(_format_value(with_header(task.value, rest) if header else task.value))
     if task.err:
         yield "error", _indent(task.err)
-
-
-def _has_claimant(task: "Task") -> bool:
-    """Return whether a task has a claimant. At version 0, that field only names the client that inserted it."""
-    return bool(task.claimant and task.version)
 
 
 def _ended_job_fields(task: "Task", header: dict[str, Any]) -> Iterator[tuple[str, str]]:
@@ -92,7 +91,7 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
         state = "failed"
     elif is_blocked_or_ready or is_in_progress:
         state = f"{task.state if is_in_progress else state}: {printable(reason.text)}"
-    elif not _has_claimant(task):
+    elif not has_lease(task, now_ms):
         state = f"waiting, due {state}"
     yield "state", state
     if reason.do:
@@ -101,7 +100,7 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     if task.expires_ms and not (task.claims or task.after):
         yield "expires", local_clock(task.at + task.expires_ms)
     if not is_blocked_or_ready and (reason.code != "suspended" or reason.until):
-        label = "until" if _has_claimant(task) or reason.code == "suspended" else "due"
+        label = "until" if has_lease(task, now_ms) or reason.code == "suspended" else "due"
         yield label, local_clock(reason.until or task.at)
 
 

@@ -55,16 +55,20 @@ def signal_summary(signal: "ReceivedSignal | history.Signal") -> str:
 
 def _step_line(step: "TimelineStep") -> str:
     last_error = step.error or (step.retries[-1].error if step.retries else "")
-    outcome = "" if step.result is None else json_text(step.result)
+    outcome = "" if step.result is None or step.kind == "enqueue" else json_text(step.result)
     parts = [
         step.purpose or step.name,
         f"compensates {step.undoes}" if step.undoes else "",
         _state_text(step),
         f"attempt {len(step.retries) + 1}" if step.retries else "",
-        f"child {step.child}" if step.child else "",
+        f"{_task_label(step)} {step.child}" if step.child else "",
         _short(outcome if step.state == "done" else last_error.partition("\n")[0]),
     ]
     return f"{step.number:>3}  {'  '.join(filter(None, parts))}"
+
+
+def _task_label(step: "TimelineStep") -> str:
+    return "job" if step.kind == "enqueue" else "child"
 
 
 def _state_text(step: "TimelineStep") -> str:
@@ -74,7 +78,10 @@ def _state_text(step: "TimelineStep") -> str:
         return "expired" if step.state == "done" else "not reached"
     if step.ended:
         took = format_duration(max(0, step.ended - (step.began or step.started)))
-        return f"{step.state} after {took}{queued}"
+        is_enqueued = (
+            step.kind == "enqueue" and step.state == "done"
+        )  # the job's outcome is not recorded
+        return "enqueued" if is_enqueued else f"{step.state} after {took}{queued}"
     if step.kind == "timer":
         return f"until {local_clock(step.arguments)}"
     if step.retry_at:
@@ -109,7 +116,7 @@ def step_details(step: "TimelineStep") -> Iterator[tuple[str, list[str]]]:
     yield "step", [f"{step.number}  {name}"]
     yield "state", [_state_text(step)]
     yield "started", [local_clock(step.started)]
-    yield "child", step.child.splitlines()
+    yield _task_label(step), step.child.splitlines()
     yield "worker", [] if step.child else step.worker.splitlines()
     yield "arguments", [] if step.kind == "timer" else [json_text(step.arguments)]
     yield "retries", [f"{local_clock(it.at)} {it.error}" for it in step.retries]

@@ -44,7 +44,7 @@ from raftq.model.tasks import (
     with_err,
     with_value,
 )
-from raftq.model.values import MAX_VALUE_BYTES, encode_value
+from raftq.model.values import MAX_VALUE_BYTES, encode_payload
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
@@ -93,7 +93,6 @@ from raftq.wire.events import (
     TaskEventsRequest,
 )
 from raftq.wire.formats import encode
-from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
 from raftq.wire.membership import ClusterReply
 from raftq.wire.names import dead_letter_queue, role_of
 from raftq.wire.queue_settings import (
@@ -761,7 +760,7 @@ class AsyncClient:
             key=key,
             id=id,
             name=name,
-            value=encode_value(value, MAX_PAYLOAD_BYTES)[0] or None,
+            value=encode_payload(value),
             signal_id=signal_id,
             by=by,
             claimant=self.claimant,

@@ -12,6 +12,7 @@ from raftq.jobs.definition import active_run
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
+from raftq.jobs.progress import read_only
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Modification, Task
@@ -73,10 +74,10 @@ class CurrentJob(MigrationHints):
         ``job.status().progress`` and ``raftq get``. A retry starts with the last stored value.
 
         Raises:
-            TypeError: the progress is not JSON-serializable.
+            TypeError: the progress is not JSON-serializable, or you change it in place instead of assigning it.
             ValueError: the progress has more than 300 bytes. Use docs for more.
         """
-        return self._header.get(job_state.PROGRESS)
+        return read_only(self._header.get(job_state.PROGRESS))
 
     @progress.setter
     def progress(self, progress: object) -> None:

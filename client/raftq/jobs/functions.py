@@ -47,7 +47,7 @@ from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.job_header import HEADER
-from raftq.wire.names import dead_letter_queue
+from raftq.wire.names import MAX_GROUP_BYTES, dead_letter_queue
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
@@ -121,7 +121,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         after: Sequence[Job[Any]] = (),
         after_any_end: bool = False,
         priority: int = 0,
-        group: str = "",
+        group: str | int = "",
         keep: Duration | None = None,
         expires: Duration | None = None,
         connection: Any = None,
@@ -171,7 +171,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             "after_any_end": after_any_end or None,
             "connection": connection,
             "priority": priority or None,
-            "group": group or None,
+            "group": _stored_group(group) or None,
             "keep_ms": None if keep is None else duration_ms(keep),
             "expires_ms": None if expires is None else duration_ms(expires),
         }
@@ -386,6 +386,16 @@ def _new_id() -> str:
     So jobs that are enqueued together share a few pages of the history's index (``scripts/bench history``).
     """
     return f"{int(time.time() * 8) % 16**3:03x}{os.urandom(9).hex()[:17]}"
+
+
+def _stored_group(group: object) -> str:
+    text = "" if group is None else str(group)
+    if " " in text or not text.isprintable() or len(text.encode()) > MAX_GROUP_BYTES:
+        raise ValueError(
+            f"group={group!r}: a group has at most {MAX_GROUP_BYTES} bytes, and no space or control character. Use the"
+            " customer's id, not its name"
+        )
+    return text
 
 
 def stored_key(key: object) -> str:

@@ -9,8 +9,8 @@ from raftq.errors import RaftqError
 from raftq.jobs.job_state import RESULT, RESULT_ZONES
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Task
-from raftq.model.values import encode_json
-from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, ChildResult
+from raftq.model.values import encode_json, encode_payload
+from raftq.wire.journal.entries import ChildResult
 
 
 def of_success(task: Task, fields: Mapping[str, Any], began: int = 0) -> object:
@@ -22,7 +22,7 @@ def of_success(task: Task, fields: Mapping[str, Any], began: int = 0) -> object:
     if not task.parent:
         return UNSET
     try:
-        encode_json(fields, MAX_PAYLOAD_BYTES)
+        encode_payload(fields)
     except RaftqError as error:
         return of_failure(task, error, began)
     return ChildResult(

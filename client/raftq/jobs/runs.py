@@ -26,7 +26,7 @@ from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.model.tasks import Change, Modification, Task
-from raftq.model.values import encode_value
+from raftq.model.values import MAX_VALUE_BYTES, TOO_LARGE_ADVICE, encode_value
 from raftq.wire.job_header import InvalidHeader, read_header
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
@@ -147,7 +147,15 @@ class Run:
         try:
             await client.modify(changes=[change], dry_run=True)
         except TooLarge as error:
-            raise Reject(f"the function has run, but its result is too large: {error}") from error
+            why = str(error)
+            if (
+                error.limit_name == "max_body_bytes"
+            ):  # the node has refused the request without reading the value
+                why = f"it exceeds max_value_bytes ({MAX_VALUE_BYTES} by default)"
+            advice = "" if TOO_LARGE_ADVICE in why else f". {TOO_LARGE_ADVICE}"
+            raise Reject(
+                f"the function has run, but its result is too large: {why}{advice}"
+            ) from error
         except RaftqError as error:
             _log.debug("%s: cannot check whether the result is too large: %s", self._task.id, error)
 

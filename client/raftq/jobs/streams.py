@@ -11,10 +11,10 @@ from raftq.errors import InvalidRequest, JobNotFound, NotFound, RaftqError, TooL
 from raftq.jobs.definition import InMemory
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.streams import StreamEvent
-from raftq.model.values import encode_json
+from raftq.model.values import encode_payload
 from raftq.transport.backoff import Backoff
 from raftq.wire.formats import MalformedError, check_nesting
-from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
+from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
 RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage
@@ -23,7 +23,7 @@ RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage
 def encode_chunk(chunk: object) -> Raw:
     """Return the JSON of a chunk, so that later changes of the object have no effect. Raises as ``CurrentJob.emit``."""
     try:
-        text = encode_json(encode(chunk, "the chunk"), MAX_PAYLOAD_BYTES)
+        text = encode_payload(encode(chunk, "the chunk"))
         check_nesting(bytes(text), MAX_PAYLOAD_NESTING)  # the node would refuse the whole batch
     except (InvalidRequest, MalformedError, TooLarge) as error:
         raise ValueError(f"the chunk cannot be emitted: {error}") from None

@@ -15,8 +15,10 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from raftq.errors import InvalidRequest, TooLarge
+from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
 
 MAX_VALUE_BYTES: Final = 2**20  # a node's default limit for one value
+TOO_LARGE_ADVICE: Final = "Store the data elsewhere, and pass a reference"
 _BINARY: Final = (bytes, bytearray, memoryview)
 
 
@@ -78,6 +80,13 @@ def encode_json(value: object, max_bytes: int = MAX_VALUE_BYTES) -> Raw:
     return Raw(text)
 
 
+def encode_payload(value: object) -> Raw:
+    """Like :func:`encode_json`, for what a journal or a stream takes. No setting changes that limit."""
+    text = _encode_json(value)
+    _check_size(len(text), MAX_PAYLOAD_BYTES, "max_payload_bytes")
+    return Raw(text)
+
+
 class cached_value(cached_property[Any]):  # noqa: N801 - a decorator
     """A ``cached_property`` without a lock, only for a property named ``value``. Two threads may both compute it.
 
@@ -128,11 +137,10 @@ def _to_plain_without_raw(value: object) -> object:
     return None if isinstance(value, Raw) else to_plain(value)  # a Raw is JSON text already
 
 
-def _check_size(size_bytes: int, max_bytes: int) -> None:
+def _check_size(size_bytes: int, max_bytes: int, limit_name: str = "max_value_bytes") -> None:
     if size_bytes > max_bytes:
         error = TooLarge(
-            f"the value has {size_bytes} bytes; the limit max_value_bytes is {max_bytes}"
+            f"the value has {size_bytes} bytes; the limit {limit_name} is {max_bytes}. {TOO_LARGE_ADVICE}"
         )
-        error.limit = max_bytes
-        error.limit_name = "max_value_bytes"
+        error.limit, error.limit_name = max_bytes, limit_name
         raise error

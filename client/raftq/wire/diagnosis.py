@@ -45,6 +45,7 @@ class Failure(Reply, kw_only=True):
     first: int
     last: int
     examples: list[str]
+    example: str = ""  # ``error`` as the newest task has it, with nothing replaced
 
 
 class FailuresReply(TopLevelReply, kw_only=True):

@@ -30,6 +30,7 @@ SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 
 MAX_QUEUE_BYTES: Final = 256  # of a queue's name in UTF-8
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(_DONE_SUFFIX)
+MAX_GROUP_BYTES: Final = 64
 MAX_STREAM_BYTES: Final = 16 * 2**20
 MAX_LEASE_MS: Final = 7 * 86_400_000
 # A failed child of a workflow ends like a cancelled task, with one of these reason codes.

@@ -94,21 +94,21 @@ class Workflow(JobFunction[P, R_co]):
         self,
         *,
         state: Literal["", WorkflowState] = "",
-        group: str = "",
+        group: str | int = "",
         key_prefix: str = "",
         signal: str = "",
         limit: int = 100,
         cursor: str = "",
     ) -> WorkflowPage:
         """The same as :meth:`list`, for ``async`` programs."""
-        filters = {"state": state, "group": group, "key_prefix": key_prefix, "signal": signal}
+        filters = {"state": state, "group": str(group), "key_prefix": key_prefix, "signal": signal}
         return await self.app.client._arun(self._listing(limit=limit, cursor=cursor, **filters))
 
     def list(
         self,
         *,
         state: Literal["", WorkflowState] = "",
-        group: str = "",
+        group: str | int = "",
         key_prefix: str = "",
         signal: str = "",
         limit: int = 100,
@@ -118,7 +118,7 @@ class Workflow(JobFunction[P, R_co]):
 
         ``job(id=…)`` returns the handle of one that is not ``archived``.
         """
-        filters = {"state": state, "group": group, "key_prefix": key_prefix, "signal": signal}
+        filters = {"state": state, "group": str(group), "key_prefix": key_prefix, "signal": signal}
         return self.app.client._run(self._listing(limit=limit, cursor=cursor, **filters))
 
     def _listing(self, **fields: Any) -> Callable[[AsyncClient], Coroutine[Any, Any, WorkflowPage]]:

@@ -29,6 +29,7 @@ from raftq.errors import MisuseError
 from raftq.jobs.config import exceptions_of, refuse_options
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.job_state import with_header
+from raftq.jobs.progress import read_only
 from raftq.jobs.serialization.arguments import check_hint, encode
 from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
 from raftq.model.tasks import Insert
@@ -156,10 +157,10 @@ class BaseFlow:
         The journal does not record it, so you can add and change assignments while workflows are in progress.
 
         Raises:
-            TypeError: the progress is not JSON-serializable.
+            TypeError: the progress is not JSON-serializable, or you change it in place instead of assigning it.
             ValueError: the progress has more than 32 KiB.
         """
-        return msgspec.json.decode(self._machine.progress)
+        return read_only(msgspec.json.decode(self._machine.progress))
 
     @progress.setter
     def progress(self, progress: object) -> None:

@@ -15,10 +15,10 @@ from msgspec import Raw
 from raftq.errors import InvalidRequest
 from raftq.jobs.serialization.arguments import Result, check_hint
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
-from raftq.model.values import encode_value
+from raftq.model.values import encode_payload
 from raftq.wire.formats import MalformedError, check_nesting
 from raftq.wire.job_header import Zones
-from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
+from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 # An outline shows only so much of a value.
 _OUTLINE_DEPTH: Final = 3
@@ -122,8 +122,7 @@ def to_raw(value: object) -> Raw:
         TooLarge: the text exceeds ``MAX_PAYLOAD_BYTES``.
         InvalidRequest: the value contains NaN, or exceeds ``MAX_PAYLOAD_NESTING``.
     """
-    text, _ = encode_value(value, MAX_PAYLOAD_BYTES)
-    assert isinstance(text, Raw)
+    text = encode_payload(value)
     try:
         check_nesting(bytes(text), MAX_PAYLOAD_NESTING)
     except MalformedError as error:

@@ -427,6 +427,7 @@ class Failure(NamedTuple):
     first: int = 0
     last: int = 0
     examples: tuple[str, ...] = ()
+    example: str = ""  # ``error`` as the newest task has it, without masks
 
 
 class SpaceUse(NamedTuple):

@@ -27,7 +27,7 @@ from raftq.wire.export_file import (
     RecordCounts,
     Writer,
 )
-from raftq.wire.names import MAX_QUEUE_BYTES
+from raftq.wire.names import MAX_GROUP_BYTES, MAX_QUEUE_BYTES
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
@@ -323,7 +323,7 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         task = TaskRow(*fields)
         _check_name(task.id, "an id", names.MAX_ID_BYTES)
         _check_name(task.claimant, "a claimant", names.MAX_CLAIMANT_BYTES, is_optional=True)
-        _check_name(task.group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
+        _check_name(task.group, "a group's name", MAX_GROUP_BYTES, is_optional=True)
         _check_counters(insertion_number, task.version, task.claims)
         _check_headers(headers_of(task.optional))
     elif kind in snapshot.LOG_KINDS:
@@ -336,7 +336,7 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _, name, *_ = record
         queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
         _check_name(queue, "a queue's name", MAX_QUEUE_BYTES)
-        _check_name(group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
+        _check_name(group, "a group's name", MAX_GROUP_BYTES, is_optional=True)
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record
         if namespace != deletions.NAMESPACE:

@@ -8,13 +8,12 @@ from functools import lru_cache
 from typing import Final
 
 from raftq.wire.documents import MAX_TASK_KEY_BYTES
-from raftq.wire.names import MAX_QUEUE_BYTES
+from raftq.wire.names import MAX_GROUP_BYTES, MAX_QUEUE_BYTES
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 _CACHED: Final = 4_096  # size of the caches of valid names; clients mostly repeat a few names
 MAX_ID_BYTES: Final = 64
 MAX_CLAIMANT_BYTES: Final = 64
-MAX_GROUP_BYTES: Final = 64
 MAX_KEY_BYTES: Final = 128
 MAX_NAMESPACE_BYTES: Final = 1_024  # the same limit as in EntroQ
 MAX_DOC_KEY_BYTES: Final = 256

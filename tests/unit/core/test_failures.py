@@ -35,7 +35,14 @@ def test_failures_groups_errors_differing_only_in_ids() -> None:
     fail(table, "c", "KeyError: 'address'")
     first, second = table.ask(Failures(("/q",), 10))
     assert first == Failure(
-        ERRORS, "/q", "Timeout: order … took … s", 2, began_ms, began_ms + 500, ("b", "a")
+        ERRORS,
+        "/q",
+        "Timeout: order … took … s",
+        2,
+        began_ms,
+        began_ms + 500,
+        ("b", "a"),
+        "Timeout: order B-99 took 12 s",
     )
     assert (second.error, second.tasks) == ("KeyError: 'address'", 1)
     table.delete(table.task("b"))

@@ -33,7 +33,7 @@ async def test_wait_until_ready_skips_other_output(tmp_path):
     (tmp_path / "noisy.py").write_text(
         "import signal\nprint('hello\\nraftq ready ', flush=True)\nsignal.pause()\n"
     )
-    child = processes.Child("n1", ["noisy"], folder=tmp_path, is_node=True)
+    child = processes.Child("n1", ["noisy"], folder=tmp_path, http=Address("127.0.0.1", 1))
     await child.start(lambda _child, _code: None)
     try:
         await asyncio.wait_for(child.wait_until_ready(), 20)
@@ -80,3 +80,23 @@ def test_dev_accepts_existing_data_of_ten_nodes(tmp_path):
         (tmp_path / f"n{number}").mkdir()
         (tmp_path / f"n{number}" / "node.toml").touch()
     check_options(ONE_NODE._replace(memory=False, data_dir=str(tmp_path), nodes=5, shards=2))
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_wait_until_ready_reports_the_cause_of_a_timeout(tmp_path, monkeypatch):
+    monkeypatch.setattr(processes, "START_TIMEOUT_S", 0)
+    (tmp_path / "mute.py").write_text("import signal\nsignal.pause()\n")
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        child = processes.Child(
+            "n1", ["mute"], folder=tmp_path, http=Address(*unused.getsockname())
+        )
+        await child.start(lambda _child, _code: None)
+        try:
+            with pytest.raises(
+                StartError, match=r"no response from .* load average .* -m mute --log-level"
+            ):
+                await child.wait_until_ready()
+        finally:
+            await child.stop()

@@ -37,7 +37,7 @@ async def test_problems_count_failed_and_done_tasks_since_first_failure() -> Non
     (problem,) = [
         problem for problem in (await find_problems(service))[1] if problem.kind == "tasks_retrying"
     ]
-    assert problem.what == "26 % of the tasks in a are failing"
+    assert problem.what == "16 of 61 tasks in a are failing"
     assert problem.why.endswith("Succeeded since the first failure: 45.")
     await service.stop()
 

@@ -130,7 +130,7 @@ async def test_problems_report_failing_third_within_a_minute_without_blaming_fir
         await service.run([modify(changes=[ended], claimant=worker)])
         backend.clock_ms += 1_000
     (problem,) = (await find_problems(service))[1]
-    assert problem.what == "38 % of the tasks in a are failing"
+    assert problem.what == "5 of 13 tasks in a are failing"
     assert (problem.kind, problem.error, problem.tasks) == (
         "tasks_retrying",
         "KeyError: 'gross'",
@@ -145,7 +145,7 @@ async def test_problems_report_failing_third_within_a_minute_without_blaming_fir
     backend.clock_ms += 1_000  # only whole seconds are counted
     problem = (await find_problems(service))[1][0]  # before those of the dead-lettered tasks
     assert (problem.what, problem.tasks) == (
-        "38 % of the tasks in a are failing",
+        "5 of 13 tasks in a are failing",
         MIN_FAILED - len(gone),
     )
     backend.clock_ms += RECENT_STEPS * STEP_MS

@@ -246,8 +246,14 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
     for replay in replays:
         if reasons := replay.cannot_continue:
             id_, why = next(iter(reasons.items()))
-            message = f"{replay.queue}: {why} (jobs that stop: {len(reasons)}, such as {id_})"
-            findings.append(Finding(CRITICAL, message, next_step=f"raftq get {id_}"))
+            noun, advice = "jobs", "keep the function, and accept the old arguments"
+            if replay.is_workflow:
+                noun, advice = (
+                    "workflows",
+                    "keep the old code for them, and guard the change with flow.patched",
+                )
+            message = f"{replay.queue}: {why} ({noun} that could not continue: {len(reasons)}, such as {id_})"
+            findings.append(Finding(CRITICAL, message, next_step=f"{advice}; see raftq get {id_}"))
     jobs = sum(replay.jobs for replay in replays)
     return Report(findings, f"the code is compatible with all unfinished jobs ({jobs} checked)")
 

@@ -5,6 +5,7 @@ Each child has its own process group, so Ctrl-C reaches only ``raftqd dev``, whi
 
 import asyncio
 import os
+import shlex
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
@@ -15,7 +16,9 @@ from typing import Final
 
 import click
 
+from raftq_cluster.commands import health
 from raftq_cluster.config import EXIT_ERROR, StartError
+from raftq_cluster.config.settings import Address, Settings
 
 READY: Final = b"raftq ready "
 START_TIMEOUT_S: Final = 60.0  # for a node to get ready; even a busy machine needs only about 6 s
@@ -35,14 +38,19 @@ class Child:
         name: shown before its log lines.
         command: the module and its arguments.
         folder: its working directory, so that a node does not find your settings file; None: the current one.
-        is_node: whether it is a node. A node prints a line when it is ready, and its log is shown with ``name``.
+        http: its HTTP address, if it is a node. A node prints a line when it is ready, and its log is shown with ``name``.
     """
 
     def __init__(
-        self, name: str, command: Sequence[str], *, folder: Path | None = None, is_node: bool
+        self,
+        name: str,
+        command: Sequence[str],
+        *,
+        folder: Path | None = None,
+        http: Address | None = None,
     ) -> None:
         self.name = name
-        self.is_node = is_node
+        self.is_node, self._http = http is not None, http
         self._command = [sys.executable, "-m", *command]
         self._folder = folder
         self._process: Process | None = None
@@ -99,9 +107,18 @@ class Child:
                         return
                 exit_code = await process.wait()  # may be 0, or negative after a signal
         except TimeoutError:
-            raise StartError(f"{self.name} is not ready after {START_TIMEOUT_S:.0f} s") from None
+            raise StartError(await self._why_not_ready()) from None
         # The node has written the reason to stderr, which ``_relay_log`` shows.
         raise StartError(f"{self.name} did not start", exit_code=max(EXIT_ERROR, exit_code))
+
+    async def _why_not_ready(self) -> str:
+        assert self._http is not None
+        cause = await asyncio.to_thread(health.probe, Settings(http=self._http), health.READY)
+        return (
+            f"{self.name} is not ready after {START_TIMEOUT_S:.0f} s: {cause or 'it is only now'}; the load average is"
+            f" {os.getloadavg()[0]:.0f} on {os.cpu_count()} CPUs; to see its log, run {shlex.join(self._command)}"
+            " --log-level info"
+        )
 
     async def stop(self) -> None:
         """Send SIGTERM and wait for the process to exit. Kill it if that takes longer than ``STOP_TIMEOUT_S``."""

@@ -107,7 +107,6 @@ class Session:
         self._worker = Child(
             "the worker",
             ["raftq.cli", "work", messages.QUEUE, "--handler", _HANDLER, "--url", self._url],
-            is_node=False,
         )
         self._stopping = asyncio.Event()
         self._exits: asyncio.Queue[tuple[Child, int]] = asyncio.Queue()
@@ -197,7 +196,7 @@ def _single_node(options: DevOptions, layout: NodeLayout) -> Child:
     """Return the child process for the only node, not yet started."""
     command = _node_command(layout, log_level="warning")
     command += ["--backend", "memory"] if options.memory else ["--data-dir", str(layout.data_dir)]
-    return Child(layout.node_id, command, folder=layout.data_dir, is_node=True)
+    return Child(layout.node_id, command, folder=layout.data_dir, http=layout.http)
 
 
 def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLayout]) -> Child:
@@ -212,7 +211,7 @@ def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLay
     secret = ClusterSecret("", folder, os.environ)
     secret.value()  # creates the file in the user's configuration folder, unless it exists
     command += ["--initial-cluster", members, "--cluster-secret-file", str(secret.path)]
-    return Child(layout.node_id, command, folder=folder, is_node=True)
+    return Child(layout.node_id, command, folder=folder, http=layout.http)
 
 
 def _node_command(layout: NodeLayout, *, log_level: str) -> list[str]:

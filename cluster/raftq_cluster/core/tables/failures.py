@@ -65,6 +65,7 @@ class FailureTable:
             tasks.first().modified,
             newest[0].modified,
             ids,
+            first_line(newest[0].row().err),
         )
 
 

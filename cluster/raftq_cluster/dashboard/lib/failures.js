@@ -13,7 +13,9 @@ export async function failures(prefix, retried) {
   }))
 }
 
-export function titleOf({ error }) {
+// A mask stands for what varies, so a single task needs none.
+export function titleOf(group) {
+  const error = (group.tasks === 1 && group.example) || group.error
   // The error of a workflow begins with the name of its failed step.
   const [, step, rest = error] = /^([a-z_]\w*): ((?:\w+\.)*[A-Z]\w*: .*)$/.exec(error) ?? []
   const { type, message } = parseError(rest)

@@ -8,6 +8,7 @@ export const time = (at) => `${dayOf(at, now())} ${clock(at)}`
 export const shortName = (name) => name.split(/[./]/).at(-1)
 const nameOf = (step) => step.name || step.purpose || step.kind
 const MARKS = { done: 'finished', received: 'finished', timed_out: 'warning' }
+const isEnqueued = ({ kind, state }) => kind === 'enqueue' && state === 'done' // the job's outcome is not recorded
 const markOf = (state, whileOpen) => (state === 'open' ? whileOpen : MARKS[state] ?? state)
 
 // A row has bars: { kind, start, end }. `end` is missing while it lasts. Only the kinds in WORK count as activity.
@@ -41,6 +42,7 @@ function noteOf(step, steps) {
   if (step.state === 'open' && retries.length) return `attempt ${attempts - 1}: ${retries.at(-1).error}`
   return [
     step.undoes && `compensates ${shortName(nameOf(steps[step.undoes - 1] ?? { kind: 'a step' }))}`,
+    isEnqueued(step) && 'enqueued',
     attempts > 1 && `${attempts} attempts`,
     step.began && `queued for ${formatElapsed(step.began - step.started)}`,
     !step.began && step.child_state,
@@ -51,7 +53,7 @@ function noteOf(step, steps) {
 const stepRow = (step, steps) => ({
   id: `step ${step.number}`,
   name: shortName(nameOf(step)),
-  mark: markOf(step.state, step.child_state || (isSnoozed(step) && 'scheduled') || (step.retries?.length ? 'retrying' : 'running')),
+  mark: isEnqueued(step) ? 'scheduled' : markOf(step.state, step.child_state || (isSnoozed(step) && 'scheduled') || (step.retries?.length ? 'retrying' : 'running')),
   note: noteOf(step, steps),
   started: step.started,
   began: step.began,

@@ -18,6 +18,9 @@ const idOf = ({ queue, error }) => `${queue} ${error}`
 const all = html`<input type="checkbox" class="all" aria-label="Select all errors">`
 const COLUMNS = [[all, 'tick'], ['Error'], ['First seen', 'n wide'], ['Last seen', 'n wide'], ['Tasks', 'n']]
 
+const where = ({ origin, error, example, tasks: count }) => html`
+  <p class="note where">${origin}${count > 1 && example && example !== error && ` · for example: ${example}`}</p>`
+
 const row = (group) => {
   const { type, message } = titleOf(group)
   const title = html`<b>${type}</b> <span class="what">${message}</span>`
@@ -27,7 +30,7 @@ const row = (group) => {
         <input type="checkbox" value="${idOf(group)}" aria-label="Select ${type} ${message}">`}</td>
       <td class="fill">
         ${group.origin ? html`<a class="row-link" href="${pageOf(group)}">${title}</a>` : title}
-        <p class="note where">${group.origin}</p>
+        ${where(group)}
       </td>
       <td class="n wide">${group.first ? since(group.first) : '–'}</td>
       <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
@@ -42,7 +45,7 @@ const retryingRow = (group) => {
     <tr>
       <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'retrying')}">
         <b>${type}</b> <span class="what">${message}</span></a>
-        <p class="note where">${group.origin}</p></td>
+        ${where(group)}</td>
       <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>
       <td class="n above">${group.queue && button('retryNow', 'Retry now', { requires: `change:${group.origin}`, value: idOf(group) })}</td>

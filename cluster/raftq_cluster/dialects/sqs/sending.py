@@ -11,6 +11,7 @@ from hashlib import sha256
 from secrets import token_hex
 from typing import Final, NamedTuple
 
+from raftq.wire.names import MAX_GROUP_BYTES
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.field_types import OptionalFields
@@ -20,7 +21,6 @@ from raftq_cluster.dialects.sqs.calls import FINGERPRINT, Call, digest
 from raftq_cluster.dialects.sqs.definitions import MAX_DELAY_S, MAX_MESSAGE_BYTES, Queue
 from raftq_cluster.dialects.sqs.documents import Reply, Send
 from raftq_cluster.dialects.sqs.errors import SqsError, error_of, in_range, invalid, missing
-from raftq_cluster.service.names import MAX_GROUP_BYTES
 from raftq_cluster.service.protocol.requests import check_value, encode_headers
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal

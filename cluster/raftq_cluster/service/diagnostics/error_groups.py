@@ -38,7 +38,9 @@ class ErrorGroup(NamedTuple):
     def text(self) -> str:
         """Return the errors for a person."""
         first, *others = [failure.error for failure in self.failures]
-        text = self.line if len(self.line) > MAX_ERROR_CHARS else first  # whose end is cut off
+        text = self.line
+        if self.failures[0].tasks > 1 and text != first and len(text) <= MAX_ERROR_CHARS:
+            text = f"{first} (for example: {text})"
         if not others:
             return text or "Their error has no message."
         if self.reason_code == "step_failed":

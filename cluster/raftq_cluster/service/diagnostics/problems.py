@@ -78,13 +78,14 @@ async def find_problems(
         and queue.oldest_ready_at is not None
         and not (queue.paused or _waits_for_workflows(queue))
     ]
+    stuck, explained = await workflow_problems(service, now_ms, only)
     problems = [
         *node_problems(status, now_ms),
         *(write_problems if status.leader else ()),  # ``node_problems`` reports a missing leader
         *await capacity_problems(service, status, now_ms),
         *_unserved_queue_problems(unserved),
-        *await task_problems(service, status, now_ms, only),
-        *await workflow_problems(service, now_ms, only),
+        *await task_problems(service, status, now_ms, only, explained),
+        *stuck,
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
     ]

@@ -21,7 +21,7 @@ from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.field_types import reason_code_of
 from raftq_cluster.core.outcomes import Failure
-from raftq_cluster.core.queries import Failures, Tasks
+from raftq_cluster.core.queries import Failures, Queues, Tasks
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.error_groups import ErrorGroup, group_errors
 from raftq_cluster.service.events.rates import STEP_MS
@@ -99,11 +99,16 @@ class _Deployments(NamedTuple):
 
 
 async def task_problems(
-    service: ServiceApi, status: Status, now_ms: int, only: Collection[str]
+    service: ServiceApi,
+    status: Status,
+    now_ms: int,
+    only: Collection[str],
+    explained: Collection[tuple[str, str]],
 ) -> list[Problem]:
     """Report errors of dead-lettered tasks, then those of tasks that will be retried; each error once.
 
-    If ``only`` names queues, report only tasks that failed in them or are in them now.
+    If ``only`` names queues, report only tasks that failed in them or are in them now. ``explained`` has the queues
+    and errors that another problem reports.
     """
     # Each ``Failure`` of the results counts the tasks that are in one queue with one error.
     query = Failures(prefixes=(), limit=MAX_FAILURES)
@@ -133,14 +138,15 @@ async def task_problems(
     reported = {(it.origin, it.error) for group in groups for it in group.failures}
     retried_in = defaultdict[str, list[Failure]](list)
     for failure in retried:
-        retried_in[failure.queue].append(failure)
+        if (failure.queue, failure.error) not in explained:
+            retried_in[failure.queue].append(failure)
     for queue in failing[:MAX_PROBLEMS_PER_KIND]:
         errors = retried_in[queue.name]
         # Workflows with a failing step need another command than dead-lettered ones, and can still avoid compensation.
         groups = await group_errors(service, errors)
         has_steps = any(group.reason_code == "step_failed" for group in groups)
         if groups and (has_steps or (queue.name, errors[0].error) not in reported):
-            problems.append(_retried_problem(queue, errors, groups, deployments))
+            problems.append(await _retried_problem(service, queue, errors, groups, deployments))
     return problems
 
 
@@ -233,7 +239,8 @@ async def _failed_problem(
     )
 
 
-def _retried_problem(
+async def _retried_problem(
+    service: ServiceApi,
     queue: FailingQueue,
     retried: Sequence[Failure],
     groups: Sequence[ErrorGroup],
@@ -242,7 +249,14 @@ def _retried_problem(
     """Report a failing queue with its most frequent error."""
     group = max(groups, key=lambda group: sum(it.tasks for it in group.failures))
     tasks_to_retry = sum(failure.tasks for failure in retried)
-    subject = _fraction_text(tasks_to_retry + queue.dead_lettered, queue.done)
+    stats = (
+        await service.read(Queues(prefixes=(), names=(queue.name,), limit=1), stale=True)
+    ).value
+    failed, healthy = (
+        tasks_to_retry + queue.dead_lettered,
+        queue.done + sum(it.suspended for it in stats),
+    )
+    subject = f"{failed:,} of {failed + healthy:,} tasks" if healthy else "All tasks"
     succeeded = f" Succeeded since the first failure: {queue.done or 'none'}."
     if group.reason_code == "step_failed":  # the node does not count the steps that succeed
         subject, succeeded = "Steps of workflows", ""
@@ -259,10 +273,3 @@ def _retried_problem(
         queue=queue.name,
         error=group.error,
     )
-
-
-def _fraction_text(failed: int, done: int) -> str:
-    if not done:
-        return "All tasks"
-    percent = max(1, 100 * failed // (failed + done))
-    return f"{percent} % of the tasks"

@@ -8,7 +8,7 @@ with the number of healthy workflows.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec import MsgspecError, Struct, field, json
@@ -49,26 +49,35 @@ class _Stuck(NamedTuple):
     """The tasks of one error, which cannot continue."""
 
     reason: StuckReason
-    tasks: int
+    failure: Failure
     is_workflow: bool
 
 
 async def workflow_problems(
     service: ServiceApi, now_ms: int, only: Collection[str]
-) -> list[Problem]:
-    """Return the problems of the functions that the client may read; if ``only`` names some, of those."""
+) -> tuple[list[Problem], set[tuple[str, str]]]:
+    """Return the problems of the functions that the client may read; if ``only`` names some, of those.
+
+    Also return the queue and the error of the tasks that these problems explain.
+    """
     # The client's permissions select the errors. It need not be able to read a workflow's children.
     node = service.with_permissions(READ, EVERYWHERE)
     query = Failures(prefixes=(), limit=MAX_ERRORS, retried=True)
-    problems = []
+    problems, explained = [], set()
     for queue, rows in _by_queue(await _read(service, query)).items():
         if not only or queue in only:
-            problems += _stuck_problems(queue, await _stuck_in(node, queue, rows), now_ms)
+            for problem, stuck in _stuck_problems(
+                queue, await _stuck_in(node, queue, rows), now_ms
+            ):
+                problems.append(problem)
+                explained |= {(queue, it.failure.error) for it in stuck}
     for queue, children in (await _read(node, DeadChildren())).items():
         is_waiting = queue == work_queue_of(queue) and (not only or queue in only)
         if is_waiting and await service.allows(READ, queue):
             problems.append(await _dead_child_problem(service, queue, children))
-    return sorted(problems, key=lambda problem: -problem.tasks)[: 2 * MAX_PROBLEMS_PER_KIND]
+    return sorted(problems, key=lambda problem: -problem.tasks)[
+        : 2 * MAX_PROBLEMS_PER_KIND
+    ], explained
 
 
 async def _read(service: ServiceApi, query: Any) -> Any:
@@ -98,7 +107,7 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
             reason = StuckReason("code_changed", task.err.rpartition("; ")[0], since)
         if reason is not None:
             reason.since = max(0, min(reason.since, row.first))  # a client has written it
-            found.append(_Stuck(reason, row.tasks, task.id in reasons))
+            found.append(_Stuck(reason, row, task.id in reasons))
     return found
 
 
@@ -114,8 +123,9 @@ async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
         return task.modified
 
 
-def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Problem]:
-    problems = []
+def _stuck_problems(
+    queue: str, found: Sequence[_Stuck], now_ms: int
+) -> Iterator[tuple[Problem, list[_Stuck]]]:
     for code in ("code_changed", "children_refused", "deadlocked"):
         stuck = [item for item in found if item.reason.code == code]
         since = min([item.reason.since for item in stuck], default=now_ms)
@@ -128,7 +138,7 @@ def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Pr
             why=f"{why}. They try again every few seconds.",
             do="raise the limit or grant the permission, or cancel them: raftq cancel ID",
             since=since,
-            tasks=sum(item.tasks for item in stuck),
+            tasks=sum(item.failure.tasks for item in stuck),
             queue=queue,
         )
         if code == "deadlocked":
@@ -144,8 +154,7 @@ def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Pr
                 if is_workflow
                 else "deploy code that accepts their arguments, or cancel them: raftq cancel ID"
             )
-        problems.append(problem)
-    return problems
+        yield problem, stuck
 
 
 async def _dead_child_problem(
