@@ -1,7 +1,7 @@
 // Ranks the results of the site's search (`html_search_scorer` in conf.py). `scripts/e2e site` tests it.
 //
 // Sphinx links to a section only if the query makes up half of its heading, and ranks all other pages alike. Here, a
-// page's result leads to the heading that best matches the query, and the manual comes before the generated reference.
+// page's result leads to the heading that best matches the query, and the manual comes before the reference.
 
 const HEADING_SCORE = 100;
 // These two are multiplied by the share of the heading's words that are in the query.

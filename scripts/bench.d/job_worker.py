@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 HERE: Final = Path(__file__).resolve().parent
-# More jobs at the same time make raftq faster, and the others slower. docs/worker.md advises uvloop for short jobs.
+# More jobs at the same time make raftq faster, and the others slower. docs/reference/workers.md advises uvloop for short jobs.
 WORKERS: Final = {
     "raftq, async def": "raftq work job_worker --processes 2 --concurrency 256 --uvloop",
     "raftq, def": "raftq work job_worker --processes 2 --concurrency 256 --uvloop",

@@ -2,7 +2,7 @@
 
 Each signal maps to an action and a :class:`StopMode`. The action ``stop`` exits, ``restart`` restarts the workers, and
 ``replace`` also restarts the ``raftq work`` process itself. The mode says whether running tasks are finished or
-released. SIGUSR2 has no action, and only reopens the log files. ``docs/worker.md`` has the table for users.
+released. SIGUSR2 has no action, and only reopens the log files. ``docs/reference/workers.md`` has the table for users.
 
 With ``--processes``, :func:`supervise` is the main loop, and passes signals to a :class:`SignalledSupervisor`. Without
 it, a :class:`SignalledWorker` runs the only worker, and both ``restart`` and ``replace`` execute the command again.

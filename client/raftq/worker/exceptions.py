@@ -1,4 +1,4 @@
-"""The exceptions that a handler raises to control the outcome of its task. ``docs/worker.md`` has examples.
+"""The exceptions that a handler raises to control the outcome of its task. ``docs/reference/workers.md`` lists them.
 
 ``IncompatibleCode`` is internal: only ``raftq.jobs`` raises it. ``only_error`` finds any of
 these exceptions inside an exception group.

@@ -4,7 +4,7 @@ For example, with ``attempts=3`` a task whose handler always raises is retried t
 backoff. The third failure moves it to its dead-letter queue. A task that crashes its workers cannot report a failure,
 so ``before_work`` counts its expired leases instead.
 
-Each decision is a ``Completion``, which the caller commits. ``docs/worker.md`` has the rules for users.
+Each decision is a ``Completion``, which the caller commits. ``docs/reference/workers.md`` has the rules for users.
 """
 
 import logging

@@ -86,7 +86,7 @@ class Worker:
         worker.run()
 
     The function gets the task, and a :class:`~raftq.worker.Context` if it requires a second argument.
-    It can be ``async def``; otherwise it runs in a thread. ``docs/worker.md`` lists what it can
+    It can be ``async def``; otherwise it runs in a thread. ``docs/reference/workers.md`` lists what it can
     return and raise.
 
     Args:

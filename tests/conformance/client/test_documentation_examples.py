@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any, Final, get_args
 
 import pytest
@@ -24,7 +24,7 @@ from raftq_cluster.service.service import Service
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTS: Final = (
     "docs/jobs.md", "docs/history.md", "docs/client.md", "docs/worker.md", "docs/frameworks.md", "README.md",
-    "docs/temporal.md",
+    "docs/temporal.md", "docs/README.md",
 )  # fmt: skip
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 WAIT_MS: Final = 30_000
@@ -108,9 +108,11 @@ def test_documentation_has_examples():
 def test_documentation_example_runs(name, url, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # some write files
     code = EXAMPLES[name].replace(DEFAULT_URL, url)
-    names: dict[str, object] = {"__name__": "example"}
-    exec(compile(code, name, "exec"), names)
-    for given, test in list(names.items()):
+    module = ModuleType("example")
+    if file_name := re.match(r"# (\w+)\.py\n", code):  # ``mock.patch`` imports it by that name
+        monkeypatch.setitem(sys.modules, file_name[1], module)
+    exec(compile(code, name, "exec"), vars(module))
+    for given, test in list(vars(module).items()):
         if given.startswith("test_"):
             test()
 
@@ -133,13 +135,19 @@ def test_workflow_examples_return_their_results():
             (page.purchase.enqueue(7), "parcel 7"),
             (page.bulk_order.enqueue([4, 5]), ["box 4", "box 5", "parcel 2"]),
             (page.express_order.enqueue(7), ["receipt 7", "parcel 7"]),
+            (page.trusted_order.enqueue(7), ["receipt 7", "parcel 7"]),
             (page.checked_order.enqueue(7), "receipt 7"),
         ]
-        subscription = page.subscription.enqueue(7)
+        subscription, delivery = page.subscription.enqueue(7), page.deliver.enqueue(7)
+        tracked = page.tracked_order.enqueue(7)
         jobs.advance("2h")
         assert [(handle, handle.result()) for handle, _ in expected] == expected
-        assert [step.kind for step in subscription.read().steps] == ["step", "timer"]
         assert page.app.find(expense.id).read().state == "finished"
+        assert tracked.status().progress == {"stage": "shipped", "parcel": "parcel 7"}
+        jobs.advance("3d")
+        assert delivery.status().state == "finished"
+        jobs.advance("60d")
+        assert [step.kind for step in subscription.read().steps] == ["step", "timer"]
 
 
 def test_readme_workflow_sends_receipt_after_approval():

@@ -1,4 +1,4 @@
-"""What jobs do according to the manual. The table of states and actions is read from ``docs/jobs.md``."""
+"""What jobs do according to the manual. The table of states and actions is read from ``docs/reference/jobs.md``."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,8 +13,8 @@ RETRY, DEAD, FINISHED, GONE = "retrying", "failed", "finished", "gone"
 
 
 def _read_table() -> dict[tuple[str, str], str]:
-    page = (Path(__file__).parents[3] / "docs/jobs.md").read_text("utf-8")
-    table = page.partition("### What each action does in each state")[2].split("\n\n")[1]
+    page = (Path(__file__).parents[3] / "docs/reference/jobs.md").read_text("utf-8")
+    table = page.partition("## What each action does in each state")[2].split("\n\n")[1]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
     return {
         (state, action): effect

@@ -9,7 +9,7 @@ import pytest
 
 import raftq
 
-MANUAL = Path(__file__).parents[3] / "docs" / "workflows.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/workflows.md"
 STAGES = 4  # the workflow is given an hour for each; the signal "go" comes after the second
 
 WAIT = """

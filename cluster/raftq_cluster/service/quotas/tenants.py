@@ -1,7 +1,7 @@
 """Per-tenant quotas on the resources of a node, so that no client can exhaust them.
 
 The tenant of a connection, a waiting claim and so on is the name of its client's token. A node without tokens cannot
-tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/security.md`` lists the quotas.
+tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/reference/security.md`` lists the quotas.
 
 The tenant of an operator, whose token has all permissions, begins with ``UNLIMITED``. Only operators can use the last
 part of a limit, so that they can still reach a node that tenants have exhausted.
