@@ -138,7 +138,7 @@ def bytes_row() -> dict[str, Any]:
 
     with InMemoryApp(app) as jobs:
         handle = long.enqueue()
-        with mock.patch.object(jobs.queue, "call", wraps=jobs.queue._call) as call:  # noqa: SLF001
+        with mock.patch.object(jobs.queue, "_call", wraps=jobs.queue._call) as call:  # noqa: SLF001
             jobs.advance()
         handle.result()
     requests = [each.args[1] for each in call.call_args_list if each.args[0] in ("claim", "modify")]

@@ -154,7 +154,8 @@ class DocumentClient(Client):
 
     async def _use_again(self, call: Call, verb: str, document: dict[str, Any]) -> None:
         """Have the key forgotten, or ask once more, now or later."""
-        if self.chance.random() < FORGET_SHARE:
+        # After a retry, the network can still deliver an earlier copy, which needs the key.
+        if self.chance.random() < FORGET_SHARE and call.attempts == 1:
             self._answered.append(document["idempotency_key"])
             if len(self._answered) >= FORGOTTEN:
                 keys, self._answered = self._answered, []

@@ -611,6 +611,9 @@ class ForgetRequest(Document):
 
     This is optional, because a key expires five minutes after its use. Use it if you send thousands of keyed requests
     per second, because the memory for keys is limited (``max_stored_key_bytes``).
+
+    Forget only the key of a request that you have sent once. If you have retried it, an earlier copy can still arrive,
+    and would be applied again.
     """
 
     keys: Annotated[list[IdempotencyKey], Meta(min_length=1, max_length=1_000)]

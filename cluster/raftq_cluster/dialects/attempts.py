@@ -2,6 +2,7 @@
 
 The idempotency key of a completed request is spent. A later request of the same token deletes spent keys, to free the
 cluster's memory early. That may fail or never happen, which does no harm, because all keys expire.
+After an unknown outcome a key is not spent, because that attempt can still be on its way to another shard.
 """
 
 from collections import deque
@@ -23,19 +24,19 @@ class Attempts:
     """Combines the outcomes of all attempts of one request."""
 
     def __init__(self) -> None:
-        self._may_be_done = False  # whether any attempt had an unknown outcome
+        self.may_be_done = False  # whether any attempt had an unknown outcome
 
     def should_retry(self, outcome: Outcome) -> bool:
         """Record the outcome of an attempt, and return whether to retry."""
         if isinstance(outcome, NotDone):
-            self._may_be_done |= outcome.code == _UNKNOWN
+            self.may_be_done |= outcome.code == _UNKNOWN
             return True
         # A temporary refusal is retried only to learn whether an earlier attempt was done.
-        return self._may_be_done and _is_retryable(outcome)
+        return self.may_be_done and _is_retryable(outcome)
 
     def final_outcome(self, last: Outcome) -> Outcome:
         """Return the overall outcome: ``last``, or unknown if it is temporary and an earlier attempt may be done."""
-        if self._may_be_done and _is_retryable(last) and last.code != _UNKNOWN:
+        if self.may_be_done and _is_retryable(last) and last.code != _UNKNOWN:
             return NotDone(
                 _UNKNOWN,
                 f"an earlier attempt may have succeeded; the last one failed: {last.detail}",

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from raftq_cluster.dialects.attempts import SPENT_KEYS_BATCH
 from raftq_cluster.dialects.entroq import retries
 from raftq_cluster.dialects.entroq.handlers import METHODS, Call
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
+from raftq_cluster.dialects.sqs import calls as sqs
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.tenants import Quotas, Reservation
 from raftq_cluster.service.refusals import Refusal
@@ -228,3 +230,22 @@ async def test_retrying_caller_bounds_keys_of_claim_only_token() -> None:
     forget, _ = service.asked[-1]
     assert isinstance(forget, op.Forget)
     assert len(forget.keys) < count
+
+
+async def test_retrying_caller_keeps_the_key_while_an_earlier_attempt_can_still_arrive() -> None:
+    service, caller = Troubled(UNKNOWN), RetryingCaller()
+    for _ in range(SPENT_KEYS_BATCH + 2):
+        await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
+    _, (late_copy,) = await service.run(service.asked[0])
+    assert not isinstance(late_copy, Refused)  # a second insert would find its id in use
+
+
+@pytest.mark.parametrize(("trouble", "spent"), [((), 1), ((UNKNOWN,), 0)])
+async def test_sqs_call_spends_no_key_after_a_retry(
+    trouble: tuple[Trouble, ...], spent: int
+) -> None:
+    keys = Mock()
+    call = sqs.Call(sqs.Shared(spent_keys=keys), Troubled(*trouble), "", "", "", "", is_small=False)
+    await call.run([op.Modify(op.MODIFY, op.Header("k"), "c", [op.Insert("/q", "a")])])
+    call.spend_key("k")
+    assert keys.add.call_count == spent

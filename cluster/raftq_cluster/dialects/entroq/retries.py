@@ -45,7 +45,8 @@ class RetryingCaller:
         while True:
             index, outcomes = await service.run(operations)
             if not attempts.should_retry(outcomes[-1]) or loop.time() > deadline:
-                self._spent.add(service, op.header_of(operation).key)
+                if not attempts.may_be_done:
+                    self._spent.add(service, op.header_of(operation).key)
                 return index, attempts.final_outcome(outcomes[-1])
             operations = [operation]
             await asyncio.sleep(RETRY_BACKOFF_S)
@@ -72,7 +73,8 @@ class RetryingCaller:
                     await asyncio.sleep(RETRY_BACKOFF_S)
                     continue
             rows = checked(attempts.final_outcome(outcome), index, Claimed).tasks  # raises errors
-            self._spent.add(service, op.header_of(operation).key)
+            if not attempts.may_be_done:
+                self._spent.add(service, op.header_of(operation).key)
             if rows:
                 return rows[0]
             # Either the claim got no task, or it got one that has changed since. In the second case its key would only

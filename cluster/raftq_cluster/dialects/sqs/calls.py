@@ -66,6 +66,7 @@ class Call:
     region: str  # for ARNs
     is_small: bool  # whether its operations may join those of other requests
     trace_header: str = ""  # the header ``X-Amzn-Trace-Id``
+    has_retried: bool = False
 
     async def require(self, permission: int, queue: str) -> None:
         """Raise the ``Refusal`` ``forbidden`` unless the token has a permission on a queue."""
@@ -78,13 +79,13 @@ class Call:
         """Run operations in order, by default with the token's permissions. Return the log index and the outcomes."""
         service = service or self.service
         if not (self.is_small and len(operations) == 1):
-            return await _until_decided(lambda: service.run(operations))
+            return await self._until_decided(lambda: service.run(operations))
 
         async def batched() -> Result:
             index, outcome = await self.shared.batcher.add(service, operations[0])
             return index, (outcome,)
 
-        return await _until_decided(batched)
+        return await self._until_decided(batched)
 
     async def claim(self, claim: op.Claim, deadline_s: float) -> tuple[int, Outcome]:
         """Claim, and wait for a task until the event loop's time is ``deadline_s``."""
@@ -96,32 +97,33 @@ class Call:
             index, outcome = await self.service.wait_claim(claim, wait_ms)
             return index, (outcome,)
 
-        index, (outcome,) = await _until_decided(attempt)
+        index, (outcome,) = await self._until_decided(attempt)
         return index, outcome
 
+    async def _until_decided(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+        """Repeat operations while there is no leader, for up to ``HOLD_S``."""
+        index, outcomes = await attempt()
+        if NotDone not in map(type, outcomes):
+            return index, outcomes
+        self.has_retried = True
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + HOLD_S
+        histories = [Attempts() for _ in outcomes]
+        while True:
+            pairs = list(zip(histories, outcomes, strict=True))
+            undecided = [outcome for attempts, outcome in pairs if attempts.should_retry(outcome)]
+            # A stopping node responds at once, so that the SDK's retry reaches another node.
+            if not undecided or STOPPING in undecided or loop.time() >= deadline_s:
+                return index, [attempts.final_outcome(outcome) for attempts, outcome in pairs]
+            await asyncio.sleep(BACKOFF_S)
+            index, outcomes = await attempt()
+
     def spend_key(self, key: str) -> None:
-        """Have an idempotency key deleted soon, because no retry will need it."""
-        self.shared.spent_keys.add(self.service, key)
+        """Have an idempotency key deleted soon, unless an earlier attempt can still arrive."""
+        if not self.has_retried:
+            self.shared.spent_keys.add(self.service, key)
         if operations := self.shared.spent_keys.pop_operations(self.service):
             self.service.submit(operations, lambda _index, _outcomes: None)
-
-
-async def _until_decided(attempt: Callable[[], Awaitable[Result]]) -> Result:
-    """Repeat operations while there is no leader, for up to ``HOLD_S``."""
-    index, outcomes = await attempt()
-    if NotDone not in map(type, outcomes):
-        return index, outcomes
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + HOLD_S
-    histories = [Attempts() for _ in outcomes]
-    while True:
-        pairs = list(zip(histories, outcomes, strict=True))
-        undecided = [outcome for attempts, outcome in pairs if attempts.should_retry(outcome)]
-        # A stopping node responds at once, so that the SDK's retry reaches another node.
-        if not undecided or STOPPING in undecided or loop.time() >= deadline_s:
-            return index, [attempts.final_outcome(outcome) for attempts, outcome in pairs]
-        await asyncio.sleep(BACKOFF_S)
-        index, outcomes = await attempt()
 
 
 async def _until_available(attempt: Callable[[], Awaitable[T]]) -> T:
