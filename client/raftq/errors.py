@@ -91,7 +91,7 @@ class DependencyError(RaftqError):
 
     ``failed`` lists the refused parts. Each has its ``part`` (such as ``insert`` or ``doc_change``), its position
     ``index`` in that list of the request, the ``id`` of the task or doc, and the ``reason``: ``exists``,
-    ``missing``, ``version``, ``claimed`` or ``shard``.
+    ``missing``, ``version`` or ``claimed``.
     """
 
     code = "dependency"

@@ -120,7 +120,6 @@ def _describe_failed_part(part: "FailedPart") -> str:
         "exists": "this id is in use",
         "missing": "it does not exist",
         "version": f"it has changed and has version {part.version} now",
-        "shard": "it belongs to another shard, so insert it separately",
         "claimed": f"{part.claimant} has claimed it" if part.claimant else "you do not hold it",
         "position": "its log does not end at this position",
         "cancelled": "it was cancelled",

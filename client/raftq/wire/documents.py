@@ -479,16 +479,15 @@ class FailedPart(Reply):
 
     ``reason`` is ``exists`` (another task has the id of an insert), ``missing``, ``version`` (``version`` is the task's
     current one), ``claimed`` (``claimant`` holds the task until ``until``), ``position`` (the log does
-    not end there), ``cancelled`` (before its first append), ``unread_mail`` (the inbox has grown beyond ``seen``) or ``shard`` (the task belongs to another
-    shard: insert it separately). Parts about docs have ``namespace``, and ``key`` if the set is known. ``id`` is empty
-    if the part names a set.
+    not end there), ``cancelled`` (before its first append) or ``unread_mail`` (the inbox has grown beyond ``seen``).
+    Parts about docs have ``namespace``, and ``key`` if the set is known. ``id`` is empty if the part names a set.
     """
 
     part: Part
     index: int  # position in that list of the request, from 0
     id: str
     reason: Literal[
-        "exists", "missing", "version", "claimed", "position", "cancelled", "unread_mail", "shard"
+        "exists", "missing", "version", "claimed", "position", "cancelled", "unread_mail"
     ]
     version: int | UnsetType = UNSET
     claimant: str | UnsetType = UNSET

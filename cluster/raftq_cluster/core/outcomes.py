@@ -43,8 +43,6 @@ CLAIMED: Final = "claimed"
 POSITION: Final = "position"  # an append is not at the end of the log, or a trim is beyond it
 CANCELLED: Final = "cancelled"  # the task was cancelled before its first append
 UNREAD_MAIL: Final = "unread_mail"  # the inbox does not end at ``seen``
-# An insert belongs to another shard; only nodes that know other shards refuse it.
-SHARD: Final = "shard"
 
 STORE_FULL: Final = "store_full"  # a ``Refused.code``
 

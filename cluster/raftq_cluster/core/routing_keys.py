@@ -1,7 +1,7 @@
 """Say which queues, namespaces and tasks an operation names, because they decide its shard.
 
 Here, each of them is a ``Part`` of the operation. For example, a modification that deletes the task ``t1`` and inserts
-``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", insert_position=0)``.
+``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", is_insert=True)``.
 
 An operation can be a plain tuple, whose first item is its kind. So the functions that
 read an operation put it into its class first, as in ``op.Claim(*operation)``.
@@ -21,7 +21,7 @@ class Part(NamedTuple):
 
     name: str  # a queue or namespace; "" if the part is a task that is named only by its id
     id: str = ""  # of the task
-    insert_position: int | None = None  # among the inserts of the request; None for other parts
+    is_insert: bool = False
 
     @property
     def is_task_by_id(self) -> bool:
@@ -52,7 +52,7 @@ def parts_of(operation: Any) -> list[Part]:
 
 
 def _modification_parts(modify: op.Modify) -> list[Part]:
-    """Return the existing tasks first, so that it is the inserts that are refused if there are two shards."""
+    """Return the existing tasks first, so that the error names an insert if there are two shards."""
     changes: Any = modify.changes
     more, inserted = op.more_of(modify), {insert[INSERT_ID] for insert in modify.inserts}
     appends = [append for append in more.appends if append[APPEND_ID] not in inserted]
@@ -63,8 +63,7 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
     docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
     parts += [Part(namespace) for namespace, *_ in docs]
-    for position, insert in enumerate(starmap(op.Insert, modify.inserts)):
-        parts.append(Part(insert.queue, insert.id, position))
+    parts += [Part(it.queue, it.id, is_insert=True) for it in starmap(op.Insert, modify.inserts)]
     return parts
 
 

@@ -10,7 +10,6 @@ from itertools import starmap
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import outcomes as out
 from raftq_cluster.core.dialect_operations import SETTLE
 from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.routing_keys import Part, awaited_by, parts_of
@@ -90,7 +89,7 @@ async def find_shard(locator: Locator, operation: Any) -> str:
     parts = parts_of(operation)
     awaited = awaited_by(operation)  # the ids in ``after``
     # A task that the operation inserts is not searched for, because its queue gives its shard.
-    new_ids = {part.id for part in parts if part.insert_position is not None}
+    new_ids = {part.id for part in parts if part.is_insert}
     to_change = {part.id for part in parts if part.is_task_by_id}
     holder, version = holder_of(operation), locator.owners.version
     grants = op.header_of(operation).grants
@@ -108,7 +107,7 @@ async def find_shard(locator: Locator, operation: Any) -> str:
     if undecided or not shard_of:
         return ""
     target = next(iter(shard_of.values()))
-    task_shards |= {part.id: shard_of[part] for part in parts if part.insert_position is not None}
+    task_shards |= {part.id: shard_of[part] for part in parts if part.is_insert}
     for id_ in awaited:
         # An awaited task that is neither found nor inserted has ended already. Of one in another shard, ``target``
         # would never learn that it has ended.
@@ -127,20 +126,9 @@ async def find_shard(locator: Locator, operation: Any) -> str:
 
 
 def _refuse_parts_elsewhere(target: str, shard_of: Mapping[Part, str]) -> None:
-    """Refuse an operation that needs another shard besides ``target``.
-
-    If only inserts belong elsewhere, they are listed as failed parts, so that the client can send them separately.
-    """
-    elsewhere = [(part, shard) for part, shard in shard_of.items() if shard != target]
-    if not elsewhere:
-        return
-    part, other = elsewhere[0]
-    what = part.name or f"the task {part.id}"
-    why = f"one request changes one shard, and {what} is in the shard {other}, the rest in {target}: send two requests"
-    inserts = [
-        (part.insert_position, part.id) for part, _ in elsewhere if part.insert_position is not None
-    ]
-    if len(inserts) < len(elsewhere):
-        raise Refusal("invalid", why)
-    failed = [out.FailedPart(out.INSERT, position, id_, out.SHARD) for position, id_ in inserts]
-    raise refusal_of(out.Refused("dependency", why, tuple(failed)))
+    """Refuse an operation that needs another shard besides ``target``. It is no conflict, which clients would retry."""
+    for part, shard in shard_of.items():
+        if shard != target:
+            what = part.name or f"the task {part.id}"
+            why = f"{what} is in the shard {shard}, the rest in {target}"
+            raise Refusal("invalid", f"one request changes one shard, and {why}: send two requests")

@@ -29,7 +29,6 @@ from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import parse_location
 from raftq.model.docs import DocInsert
 from raftq.testing import MemoryQueue
-from raftq.wire.documents import FailedPart
 
 LATER = datetime.now(UTC) + timedelta(days=2)
 
@@ -320,8 +319,7 @@ def test_import_items_rejects_conflicting_id_and_keeps_source_task(client):
 
 
 def test_import_items_does_not_count_cross_shard_rejection_as_imported(cluster, client):
-    failed = [FailedPart("insert", 0, "", "shard")]
-    cluster.fail_next("modify", raftq.DependencyError(failed=failed))
+    cluster.fail_next("modify", raftq.InvalidRequest("one request changes one shard"))
     assert imported(client, "a") == [ImportCounts("q", found=1, refused=1)]
 
 

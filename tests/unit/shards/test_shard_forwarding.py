@@ -123,11 +123,8 @@ async def test_retry_gets_first_response_at_any_node():
 async def test_modify_rejects_and_names_inserts_for_other_shard():
     async with joined_shards(mail="mail") as shards:
         refused = await put(shards["main"], ("/shop", "a"), ("/mail", "b"))
-        assert refused.code == "dependency"
+        assert refused.code == "invalid"
         assert "/mail is in the shard mail, the rest in main" in refused.detail
-        assert [(part.position, part.id, part.reason) for part in refused.failed] == [
-            (1, "b", "shard")
-        ]
         assert await ids_in(shards["main"], "/shop") == []
 
 
