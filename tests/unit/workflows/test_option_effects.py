@@ -237,6 +237,24 @@ def test_retry_if_of_workflow_is_default_of_its_steps(app, jobs, log):
     assert log == ["pay"]
 
 
+def test_timeout_is_retried_whatever_retry_on_says(app, jobs):
+    @app.job(attempts=2, timeout="1ms", retry_on=KeyError)
+    async def hang():
+        await asyncio.Event().wait()
+
+    job = hang.enqueue()
+    jobs.advance("1m")
+    assert (job.status().state, job.status().attempt) == ("failed", 2)
+
+
+@pytest.mark.parametrize(("keep", "is_new"), [(None, True), ("1h", False)])
+def test_key_of_finished_job_deduplicates_only_with_keep(app, jobs, keep, is_new):
+    call = app.job(name="call", keep=keep)(lambda: None).options(key="7")
+    call.enqueue()
+    jobs.advance()
+    assert call.enqueue().is_new == is_new
+
+
 def test_retry_if_that_raises_dead_letters_job(app, jobs):
     @app.job(retry_if=lambda error: error.status >= 500)
     def call():

@@ -35,6 +35,20 @@ def test_map_failure_reaches_the_body_and_no_dead_letter_queue(app, jobs, log):
     assert [queue.name for queue in app.client.queues("/shop/pack")] == ["/shop/pack/done/gc=0"]
 
 
+def test_child_with_undo_outlasts_the_cancellation_and_is_compensated(app, jobs, log):
+    job = app.job(pack)
+
+    @app.workflow
+    def order(flow) -> None:
+        flow.options(undo=log.append).child(job.options(delay="1h"), 7)
+
+    handle = order.enqueue()
+    jobs.advance()
+    handle.cancel()
+    jobs.advance("2h")
+    assert (handle.status().state, log) == ("cancelled", ["parcel 7"])
+
+
 def test_map_feeds_queue_with_task_limit(app, jobs):
     job = app.job(pack)
     app.client.configure("/shop/pack", max_tasks=4)
