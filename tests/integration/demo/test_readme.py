@@ -1,15 +1,32 @@
-"""The README's shell example runs as written, except for the ports."""
+"""The README's shell examples run as written, except for the ports."""
 
 import re
 import subprocess
+import sys
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from tests.support import requirements
 from tests.support.processes.cluster import ClusterProcess
-from tests.support.processes.node import REPOSITORY, RUN_S
+from tests.support.processes.node import REPOSITORY, RUN_S, NodeProcess, child_environment
 
 from raftq import Client
+
+
+@pytest.mark.slow
+def test_readme_job_and_workflow_print_their_results(tmp_path: Path) -> None:
+    readme = (REPOSITORY / "README.md").read_text("utf-8")
+    program, _, rest = readme.partition("```python\n")[2].partition("```")
+    commands, output, *_ = map(dedent, re.findall(r"(?:^    .*\n)+", rest, re.MULTILINE))
+    (tmp_path / "shop.py").write_text(program)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    with NodeProcess(tmp_path / "data") as node:
+        env = child_environment({"RAFTQ_URL": node.text_url})
+        printed = subprocess.check_output(
+            ["bash", "-c", commands + "wait"], cwd=tmp_path, env=env, text=True, timeout=RUN_S
+        )
+    assert printed == output
 
 
 @pytest.mark.slow
