@@ -989,7 +989,7 @@ class State:
         queue.start_retention(task)
 
     def add_plain(self, task: Task) -> None:
-        """Add a restored task with ``PLAIN`` shared and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined.
+        """Add a restored task with ``PLAIN`` fields and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined.
 
         It must not be a workflow. Its value is not offered, because ``offer_values_from`` follows a restore.
         """

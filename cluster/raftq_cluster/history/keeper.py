@@ -1,4 +1,4 @@
-"""Keep one node's history: write the events of the log, fill gaps, purge erased records, and enforce retention and size."""
+"""Keep one node's history: write its events, fill gaps, purge erased records, and enforce retention and size."""
 
 import asyncio
 import logging
@@ -48,7 +48,7 @@ class History:
     Without :meth:`start` it does no background work, and writes only before a read.
 
     Args:
-        backend: applies the log. Pass what it reports to :meth:`restart` and :meth:`marked`.
+        backend: applies the log. Pass what it reports to :meth:`restart` and :meth:`record_history`.
         database: has the tables. Default: SQLite in memory.
         max_bytes: above this size, the oldest rows of the largest prefix are deleted.
         disk_reserve_bytes: the oldest rows are also deleted while the backend has less free disk space than this.
@@ -102,7 +102,7 @@ class History:
     # --- for clients --------------------------------------------------------------------------
 
     async def read(self, generator: SqlGenerator[T], patterns: Sequence[str] = EVERY_QUEUE) -> T:
-        """Run a generator on a store that reflects every task and deletion that was acknowledged before this call.
+        """Run an SQL generator on a store that reflects every task and deletion that was acknowledged before this call.
 
         The generator must return no rows of queues that none of the patterns matches: their deletions may be pending.
         """

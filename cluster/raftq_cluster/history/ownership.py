@@ -10,7 +10,7 @@ from raftq_cluster.history.database import Database, SqlGenerator, T
 
 
 class OwnedDatabase:
-    """A ``Database`` that runs generators only if the tables belong to a cluster. The first write adopts new ones.
+    """A ``Database`` that refuses the tables of another cluster. The first write adopts new tables.
 
     Every transaction checks this, because an operator can restore PostgreSQL's tables while the nodes run.
     ``cluster_id`` is called when the id is first needed.

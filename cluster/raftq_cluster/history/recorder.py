@@ -1,4 +1,4 @@
-"""Buffer the events of applied log entries until they are written. Pure.
+"""Buffer the history events of applied log entries until they are written. Pure.
 
 Applying an entry never waits for the history. If the buffer is full, its oldest entries are dropped. Each entry knows
 the span of the log that it stands for, so the store sees a gap wherever spans do not meet.

@@ -1,9 +1,9 @@
-"""Turn the state machine's events into the rows of the history table. Pure.
+"""Turn the state machine's history events into the rows of the history table. Pure.
 
 A row is the end of an attempt or of a task; the second kind is a *record*. Its ``position`` is the log index followed by
 the number of the event, so it is the same on all nodes.
 
-A job keeps raftq's own fields in the member ``#`` of its value (``raftq.jobs.job_state``). A record has the value without
+A job keeps raftq's own fields in the member ``#`` of its value (``raftq.wire.job_header``). A record has the value without
 this header, and takes the result from it.
 """
 

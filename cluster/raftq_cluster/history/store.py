@@ -1,4 +1,4 @@
-"""The generators that change the history, and those that copy it to a peer. See ``database``.
+"""The SQL generators that change the history, and those that copy it to a peer. See ``database``.
 
 Two rules hold after every transaction. The store has each row at most once, and counts it once in the statistics (see
 ``coverage``). And it takes no row that one of its registered deletions matches, wherever the row comes from.

@@ -1,4 +1,4 @@
-"""Complete the events of a log entry with the values and the chunks of journals that are on disk."""
+"""Complete the history events of a log entry with the values and the chunks of journals that are on disk."""
 
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any

@@ -1,4 +1,4 @@
-"""The generator that lists the records of workflows in the order of their creation. See ``database`` and ``search``."""
+"""The SQL generator that lists the records of workflows in the order of their creation. See ``database`` and ``search``."""
 
 import time
 from collections.abc import Sequence

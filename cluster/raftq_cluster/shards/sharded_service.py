@@ -4,7 +4,7 @@ Such a node has two services. ``own``, a plain ``Service``, works on this node's
 ``ShardServer`` use it for requests that have reached their shard. ``ShardedService`` is in front of it:
 
 - Operations go to the ``Router``, and claims that wait in several shards to ``CrossShardWait``.
-- Verbs that only read go to the ``VerbSpecr``, which ``verbs.call`` finds in the attribute ``shards``.
+- Verbs that only read go to the ``VerbRouter``, which ``verbs.call`` finds in the attribute ``shards``.
 - The dialects read with queries instead of verbs. ``read`` sends those to the shards.
 """
 
@@ -29,7 +29,7 @@ from raftq_cluster.shards.placement import known_shards
 from raftq_cluster.shards.router import Router
 from raftq_cluster.shards.scatter_gather import gather_responses, has_all
 from raftq_cluster.shards.server import ShardServer
-from raftq_cluster.shards.verb_router import VerbSpecr
+from raftq_cluster.shards.verb_router import VerbRouter
 from raftq_cluster.shards.waiting_claims import CrossShardWait
 
 
@@ -48,7 +48,7 @@ class ShardedService(Service):
         self._mover = mover
         self._router = router
         self._server = server
-        self.shards = VerbSpecr(router, server)
+        self.shards = VerbRouter(router, server)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         self._router.submit(operations, sink)

@@ -34,7 +34,7 @@ from raftq_cluster.shards.server import ShardServer
 _DRY_RUN: Final = Forward()  # it goes where the operation would go
 
 
-class VerbSpecr:
+class VerbRouter:
     """Implements ``Shards`` (see ``service/api.py``), through which ``verbs.call`` passes on each read."""
 
     def __init__(self, router: Router, server: ShardServer) -> None:

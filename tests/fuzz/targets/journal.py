@@ -159,7 +159,7 @@ def _crafted(source: Source) -> None:
     if wal.memory.last_index < 2**64 - 1:
         wal.append(max(wal.memory.last_term, 1), b"one more")
         node.sync()
-        with suppress(*REFUSED):  # what no wal writes may be refused a write later
+        with suppress(*REFUSED):  # what no WAL writes may be refused a write later
             node.restart()
 
 

@@ -205,7 +205,7 @@ def test_raftqd_rejects_changed_node_id(tmp_path):
     refused(result, 1, "n2")
 
 
-def test_raftqd_rejects_journal_corrupt_in_middle(tmp_path):
+def test_raftqd_rejects_wal_corrupt_in_middle(tmp_path):
     with NodeProcess(tmp_path / "data") as node, raftq.Client(node.text_url) as client:
         for number in range(20):
             client.put("q", number)

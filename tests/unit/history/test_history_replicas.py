@@ -166,7 +166,7 @@ async def test_delete_reports_unknown_outcome_if_store_fails_after_replication(
     assert (refused.value.code, await replica.values()) == ("outcome_unknown", [])
 
 
-async def test_marked_drops_oldest_entries_when_buffer_is_full(
+async def test_record_history_drops_oldest_entries_when_buffer_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(recorder, "MAX_BUFFER_BYTES", 25_000)
@@ -194,7 +194,7 @@ async def test_record_history_omits_values_of_prefix_that_floods_buffer(
     assert (len(page.records), page.gaps, page.records[1].truncated) == (32, [], ["value"])
 
 
-async def test_marked_loads_no_more_values_from_disk_than_buffer_holds(
+async def test_record_history_loads_no_more_values_from_disk_than_buffer_holds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     log = Log()
@@ -270,7 +270,7 @@ async def test_write_keeps_events_while_database_is_unusable(tmp_path: Path) -> 
     await node.history.stop()
 
 
-async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
+async def test_record_history_loads_values_from_disk_and_flags_damaged_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     log = Log()
@@ -290,7 +290,7 @@ async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
 
 
 @pytest.mark.parametrize("intact", [3, 1])
-async def test_marked_loads_a_journal_from_disk_up_to_a_damaged_chunk(
+async def test_record_history_loads_a_journal_from_disk_up_to_a_damaged_chunk(
     monkeypatch: pytest.MonkeyPatch, intact: int
 ) -> None:
     log = Log()

@@ -15,7 +15,7 @@ class Log:
     """A log as the rules look at it: terms of the entries from 1 on."""
 
     def __init__(self, *terms, commands=None):
-        self.memory = self  # of a wal, which reads from the log in memory
+        self.memory = self  # of a WAL, which reads from the log in memory
         self.base_index, self._terms = 0, terms
         self._commands = commands or [NOOP] * len(terms)
         self.last_index = len(terms)

@@ -61,7 +61,7 @@ class PostgresHistory:
         self._writer.close()
 
     async def _run(self, session: Session, isolation: str, generator: _SqlGenerator[T]) -> T:
-        """Run a generator in one transaction."""
+        """Run an SQL generator in one transaction."""
         rows: Any = None
         try:
             async with (
@@ -81,7 +81,7 @@ class PostgresHistory:
 
 
 def _locked(generator: _SqlGenerator[T], position: Position | None) -> _SqlGenerator[tuple[T, int]]:
-    """Run a generator under the lock. Return its result, and the size of all rows afterwards."""
+    """Run an SQL generator under the lock. Return its result, and the size of all rows afterwards."""
     # A standby that is down must not hold up the history. After a failover, the lost rows are a gap.
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()

@@ -76,7 +76,7 @@ def claim(state: State, operation: op.Claim) -> Outcome:
 def _lease_within_limits(
     state: State, queue: Queue, operation: op.Claim, batch: Group[Task] | None
 ) -> tuple[TaskRow, bool]:
-    """Claim one task of a queue with limits. Return it, and whether they apply: it was no started workflow."""
+    """Claim one task of a queue with limits. Return it, and whether they apply: not to a started workflow."""
     _, _, claimant, _, lease_ms, _, serial, _ = operation
     running = queue.running()
     group = queue.next_at_limit(state.now_ms) if batch is None else batch

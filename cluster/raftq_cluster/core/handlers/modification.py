@@ -459,7 +459,7 @@ def _with_reason_code(optional: OptionalTuple, code: str) -> OptionalTuple:
 
 
 def _as_moved(row: TaskRow, now_ms: int) -> TaskRow:
-    """Return the row of a moved task: it is not started, and has ``moved_at`` if its new queue needs that."""
+    """Return the row of a moved task: it loses ``started``, and has ``moved_at`` if its new queue needs that."""
     if is_started(row.optional):
         row = row._replace(optional=with_fields(row.optional, started=False))
     if not is_sqs_queue(row.queue):

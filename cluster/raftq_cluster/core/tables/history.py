@@ -1,10 +1,10 @@
-"""Collect what the job history needs from a log entry: a *event* for each attempt and each task that the entry ends.
+"""Collect a *history event* for each attempt and each task that a log entry ends.
 
-Only tasks in queues with a retention get events. That is the setting ``history_ms``. A queue without it has the retention
+Only tasks in queues with a retention get them. That is the setting ``history_ms``. A queue without it has the retention
 in its function record (``functions``), which needs no ``admin`` permission.
 
-Like events, events are effects and not state: no rule reads them, and neither snapshots nor the applied hash contain
-them. ``raftq_cluster.history`` stores them.
+Like the events of ``core.events``, they are effects and not state: no rule reads them, and neither snapshots nor the
+applied hash contain them. ``raftq_cluster.history`` stores them.
 """
 
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 class HistoryEvent(NamedTuple):
     """The end of an attempt or of a task.
 
-    ``kind`` is that of the event (``core.events``), and ``by`` the client that caused it. ``before`` is the task before
+    ``kind`` is one of those in ``core.events``, and ``by`` the client that caused it. ``before`` is the task before
     the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
     of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
     started. ``result`` is what the modification reported about the task (``ChangeOptions.result``). An event that ends a
@@ -42,7 +42,7 @@ class HistoryEvent(NamedTuple):
 
 
 class HistoryEvents:
-    """The events of the current entry, and the times at which the running tasks were claimed."""
+    """The history events of the current entry, and the times at which the running tasks were claimed."""
 
     __slots__ = ("claimed_at", "events")
 
@@ -51,7 +51,7 @@ class HistoryEvents:
         self.claimed_at: dict[str, int] = {}  # by task id
 
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
-        """HistoryEvent an event that takes a task from its holder or out of its queue. Call this before the task changes.
+        """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
         A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. The second condition
         is for a task whose retention was removed while it ran.

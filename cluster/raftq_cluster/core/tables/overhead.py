@@ -46,7 +46,7 @@ class Overhead:
 
 
 def shared_bytes(shared: SharedFields) -> int:
-    """Return the overhead of a task's shared, without its links."""
+    """Return the overhead of a task's shared fields, without its links."""
     optional, err = shared.optional, shared.err
     has_failed = bool(err or shared.origin)
     is_plain = not (has_failed or shared.attempt or shared.priority or shared.group)

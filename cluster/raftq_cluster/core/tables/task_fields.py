@@ -20,7 +20,7 @@ from raftq_cluster.core.field_types import (
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
 
-MAX_SHARED: Final = 4_096  # size of the cache of shared ``SharedFields`` objects
+MAX_SHARED: Final = 4_096  # size of the cache of ``SharedFields`` objects
 _DAY_MS: Final = 86_400_000
 _MAX_KEEP_MS: Final = 366 * _DAY_MS
 
@@ -29,8 +29,8 @@ _MAX_KEEP_MS: Final = 366 * _DAY_MS
 class SharedFields:
     """Fields of :class:`TaskRow` that a claim does not change. Do not write to them: other tasks may share the object.
 
-    Only ``after`` and ``optional`` change in place, and only in a task with links or a suspension, which shares its
-    shared with none.
+    Only ``after`` and ``optional`` change in place, and only in a task with links or a suspension, which has an object of
+    its own.
     """
 
     __slots__ = (
@@ -93,7 +93,7 @@ def shared_with(
     optional: OptionalTuple,
     err: str,
 ) -> SharedFields:
-    """Return the shared fields, shared if possible, for a task without ``origin`` and ``after``."""
+    """Return the shared fields, cached if possible, for a task without ``origin`` and ``after``."""
     if optional and not (err or attempt or priority or group) and has_only_common_keep(optional):
         return _kept_shared(kind, encoding, OptionalFields(*optional).keep_ms)
     if err or optional:
@@ -108,7 +108,7 @@ def shared_with(
 def has_only_common_keep(optional: Sequence[Any]) -> bool:
     """Return whether ``keep_ms`` is the only optional field, and is whole minutes up to a day, or else whole days.
 
-    Most jobs with a ``keep`` are like that. Such values are few, so their shared fields can be shared without being counted.
+    Most jobs with a ``keep`` are like that. Such values are few, so their objects can be cached without being counted.
     """
     if len(optional) < 2 or optional[0] or any(optional[2:]):  # position 1 is ``keep_ms``
         return False
