@@ -111,7 +111,7 @@ class WorkflowHandle(Job[R_co]):
         is still running is not changed.
 
         Raises:
-            InvalidRequest: nothing would run, because it has ended or was forked, its child workflow has failed, or
+            InvalidRequest: nothing would run, because it has ended or was forked, its failed child cannot be resumed, or
                 something was begun after its failure, such as an undo, or its timeout has passed. The message names
                 the command to use.
             JobNotFound: the workflow is no longer kept.
