@@ -450,7 +450,7 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
     ("acknowledgements of older terms count", count_acks_of_older_terms,
      scripts.an_old_answer_counts_for_nothing),
     ("an append truncates what does not conflict", truncate_without_conflict, _by(30)),
-    ("a log counts as verified that was not compared", verify_what_was_not_compared, _by(32)),
+    ("a log counts as verified that was not compared", verify_what_was_not_compared, _by(30)),
     ("a commit index counts for what was not verified", commit_what_was_not_verified,
      scripts.what_was_not_compared_is_not_committed),
     ("an entry is applied twice on one node", apply_twice, _by(32)),

@@ -120,3 +120,14 @@ def test_failover_takes_at_most_two_terms(
     run.wait(limit_s)
     assert run.leader().engine.is_serving
     assert run.term() <= term + 2
+
+
+def test_concurrent_writes_take_one_round_trip() -> None:
+    run = started(1, round_trip_s=0.08)
+    writes = []
+    for _ in range(100):
+        writes.append(insert(run, run.leader(), [b"1"]))
+        run.wait(0.005)
+        assert all(
+            statuses == [DONE] for statuses in writes[:-23]
+        )  # 0.12 s old; the disks take some of that

@@ -407,6 +407,12 @@ class EventListener(Protocol):
         ...
 
 
+class LongPoll(Claim):
+    """A claim that will wait if it finds no task. A modification may overtake it then, and so supply that task."""
+
+    __slots__ = ()
+
+
 class Backend(Protocol):
     """Stores the tasks. Methods raise only the errors that they document."""
 
@@ -426,9 +432,9 @@ class Backend(Protocol):
         """Apply the operations in order, and call ``sink`` with their outcomes.
 
         Does not block. ``sink`` may be called before this method returns. Operations of earlier calls are applied
-        before those of later calls. An outcome is reported only when it is durable. A claim that finds no task may
-        complete without a log entry. If claimed values must be read from disk, ``sink`` may be called after the sinks
-        of later calls. Of the rows in outcomes, only those of claims are sure to have their values.
+        before those of later calls, except for a ``LongPoll``. An outcome is reported only when it is durable. A claim
+        that finds no task may complete without a log entry. If claimed values must be read from disk, ``sink`` may be
+        called after the sinks of later calls. Of the rows in outcomes, only those of claims are sure to have their values.
         """
         ...
 

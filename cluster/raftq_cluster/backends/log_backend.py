@@ -113,11 +113,11 @@ class LogBackend(ABC):
             asyncio.get_running_loop().call_soon(self._submit_tick)
 
     def _take_waiting_claims(self, operations: Iterable[Operation]) -> tuple[list[Claim], Sink]:
-        """Remove and return the waiting claims that can get the tasks that ``operations`` insert, with their sink.
+        """Remove and return the waiting claims that can get the tasks that ``operations`` make ready, with their sink.
 
         The caller must put the claims after these operations in the log entry.
         """
-        taken = self._waiting_claims.take_for(operations, self._machine.queues)
+        taken = self._waiting_claims.take_for(operations, self._machine)
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             for ((_process, number), claim), outcome in zip(taken, outcomes, strict=True):

@@ -1,4 +1,4 @@
-"""Track the claims that wait for a task, so that a claim can go into the same log entry that inserts its task.
+"""Track the claims that wait for a task, so that a claim can go into the same log entry that makes its task ready.
 
 A worker then gets a new task after one log entry instead of two. This is only an optimization: a node also submits its
 waiting claims again when it sees ready tasks that no claim has taken (see ``service/waiters``).
@@ -6,12 +6,25 @@ waiting claims again when it sees ready tasks that no claim has taken (see ``ser
 Fields are read by position, because operations that were decoded from another node are plain tuples.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
-from raftq_cluster.core.operations import Claim, Operation, inserts_and_changes
-from raftq_cluster.core.positions import CLAIM_LIMIT, CLAIM_QUEUES, INSERT_MS, INSERT_QUEUE
-from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import is_suspended
+from raftq_cluster.core.handlers.mail import recipient
+from raftq_cluster.core.operations import Claim, Operation
+from raftq_cluster.core.positions import (
+    CHANGE_ID,
+    CHANGE_QUEUE,
+    CLAIM_LIMIT,
+    CLAIM_QUEUES,
+    DELETE_ID,
+    INSERT_MS,
+    INSERT_QUEUE,
+    KIND,
+)
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
 
 ClaimKey: TypeAlias = tuple[int, int]
 """Identifies a waiting claim: the process at which it waits, and its number in that process."""
@@ -47,16 +60,16 @@ class WaitingClaims:
             self.remove(key)
 
     def take_for(
-        self, operations: Iterable[Operation], queues: Mapping[str, Queue]
+        self, operations: Iterable[Operation], state: State
     ) -> list[tuple[ClaimKey, Claim]]:
-        """Remove and return enough waiting claims to take the tasks that these operations insert.
+        """Remove and return enough waiting claims to take the tasks that these operations insert or wake.
 
         Queues that already have ready tasks are skipped, because a claim waits there only if the queue is paused or
         has reached a limit.
         """
         taken: list[tuple[ClaimKey, Claim]] = []
-        for name, count in _count_ready_inserts(operations).items():
-            queue = queues.get(name)
+        for name, count in _count_ready(operations, state).items():
+            queue = state.queues.get(name)
             unclaimed = count if queue is None or not queue.ready else 0
             while unclaimed > 0 and name in self._by_queue:
                 key, claim = next(iter(self._by_queue[name].items()))
@@ -66,12 +79,29 @@ class WaitingClaims:
         return taken
 
 
-def _count_ready_inserts(operations: Iterable[Operation]) -> dict[str, int]:
-    """Estimate how many inserted tasks are ready at once, by queue: count those without a delay or arrival time."""
+def _count_ready(operations: Iterable[Operation], state: State) -> dict[str, int]:
+    """Estimate how many tasks become ready, by queue: inserts without a delay, and suspended workflows that get mail."""
     counts: dict[str, int] = {}
+    woken: dict[str, str] = {}  # id -> queue
     for operation in operations:
-        for insert in inserts_and_changes(operation)[0]:
+        for insert in op.inserts_and_changes(operation)[0]:
             if not insert[INSERT_MS]:
                 name = insert[INSERT_QUEUE]
                 counts[name] = counts.get(name, 0) + 1
+        if state.logs and operation[KIND] == op.MODIFY:
+            for task in _recipients(op.Modify._make(operation), state):
+                if task is not None and is_suspended(task.shared.optional):
+                    woken[task.id] = task.queue.name
+    for name in woken.values():
+        counts[name] = counts.get(name, 0) + 1
     return counts
+
+
+def _recipients(modify: op.Modify, state: State) -> Iterator[Task | None]:
+    """Yield the workflows that a modification signals, and the parents of the tasks that it deletes or moves."""
+    for post in op.more_of(modify).posts:
+        yield recipient(state, op.Post(*post))
+    moved = [change[CHANGE_ID] for change in modify.changes if change[CHANGE_QUEUE]]
+    for id_ in moved + [delete[DELETE_ID] for delete in modify.deletes]:
+        if (task := state.tasks.get(id_)) is not None and task.shared.optional:
+            yield state.parent_of(task)

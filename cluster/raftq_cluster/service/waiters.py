@@ -31,7 +31,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final, TypeGuard
 
-from raftq_cluster.backends.api import Backend, Ready, Sink, WorkerStatus
+from raftq_cluster.backends.api import Backend, LongPoll, Ready, Sink, WorkerStatus
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome
@@ -300,7 +300,7 @@ class Waiters:
             for waiter, outcome in zip(waiters, outcomes, strict=True):
                 self._on_outcome(waiter, index, outcome)
 
-        self._submit_to_service([waiter.claim for waiter in waiters], on_outcomes)
+        self._submit_to_service([LongPoll._make(waiter.claim) for waiter in waiters], on_outcomes)
 
     def _on_outcome(self, waiter: _Waiter, index: int, outcome: Outcome) -> None:
         """Answer a waiter whose claim has returned, or submit the claim again, or let it continue to wait."""

@@ -55,3 +55,20 @@ async def test_lease_outlasts_stalled_disk(alone):
 async def test_lease_expires_on_time_without_outage(alone):
     await pass_s(alone, 10)
     assert not claimed(alone)
+
+
+@pytest.mark.parametrize("after_s", [0.05, 11])
+async def test_lease_outlasts_stalled_disks_of_followers(after_s):
+    async with EngineGroup(3) as group:
+        group.submit("n1", put("a"), take(lease_ms=10_000))
+        await group.settle()
+        group["n2"].auto_sync = group["n3"].auto_sync = False
+        for id_, seconds in ("b", after_s), ("c", 13 - after_s):
+            group.submit("n1", put(id_))
+            await group.settle()
+            await group.pass_s(seconds)
+        group["n2"].auto_sync = group["n3"].auto_sync = True
+        await group.settle()
+        await pass_s(group, 0)
+        assert "c" in group["n1"].applier.machine.tasks
+        assert claimed(group)

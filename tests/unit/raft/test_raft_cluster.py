@@ -9,7 +9,7 @@ from tests.support.virtual.raft_operations import put, take
 
 from free_ports import free_address
 from raftq.testing import ManualClock
-from raftq_cluster.backends.api import BackendError, WorkerStatus
+from raftq_cluster.backends.api import BackendError, LongPoll, WorkerStatus
 from raftq_cluster.backends.raft import disk_watch
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.log_entries import Member, config_command
@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.messages import AppendEntries, SnapshotChunk
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
+from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Time
@@ -41,6 +42,16 @@ async def test_three_nodes_with_same_list_form_one_cluster(three):
         outcomes = await three.do(node_id, put(f"from {node_id}"))
         assert isinstance(outcomes[0], Modified)
     assert len(await three.digests()) == 1
+
+
+async def test_submit_lets_insert_overtake_only_long_poll(three):
+    leader = three.leader()
+    for claim, count in (take("/a"), 0), (LongPoll._make(take("/b")), 1):
+        await three.until(lambda: three.running(leader).engine.is_config_committed)
+        claiming = submitted(three.backends[leader].submit, [claim])
+        await three.do(leader, put(str(count), claim.queues[0]))
+        _, (outcome,) = await claiming
+        assert len(outcome.tasks) == count
 
 
 async def test_acknowledged_write_is_visible_on_every_node(three):

@@ -22,6 +22,7 @@ from raftq_cluster.backends.api import (
     HandoffListener,
     ImportSource,
     Load,
+    LongPoll,
     MemberChange,
     ReadRequest,
     ReadResult,
@@ -44,8 +45,9 @@ from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.core.handlers.growth import Growth
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import CLAIM, RENEW, Claim, Operation, Tick, Verify
+from raftq_cluster.core.operations import CLAIM, MODIFY, RENEW, Claim, Operation, Tick, Verify
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome, ValueRow
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
@@ -143,10 +145,17 @@ class RaftBackend:
             else:
                 self._respond_once_confirmed(node, operations, sink)
         else:
-            if self._awaiting_confirmation:
+            if self._awaiting_confirmation and not self._may_overtake(operations):
                 self._log_unconfirmed(node)
             for proposal in pack_proposals(operations, index, sink):
                 node.engine.submit(proposal)
+            if self._awaiting_confirmation:
+                self._log_unconfirmed(node)
+
+    def _may_overtake(self, operations: Sequence[Operation]) -> bool:
+        earlier = [one for some, _ in self._awaiting_confirmation.values() for one in some]
+        are_polls = all(isinstance(one, LongPoll) for one in earlier)
+        return are_polls and all(one[KIND] == MODIFY for one in operations)
 
     def wait(self, number: int, claim: Claim) -> None:
         if self._node is not None:

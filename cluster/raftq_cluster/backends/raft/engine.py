@@ -52,10 +52,6 @@ _log: Final = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.1  # longest pause between rounds while a reply may have been lost
 APPLY_S: Final = 0.002  # time for applying entries in one round, before other callbacks get to run
-# If proposals have waited longer than this for a commit, workers could not renew their leases. The leader then logs the
-# entry with which each term begins, a ``NOOP``. The state machine treats that as an outage (``tables/lease_grace``).
-# A leader whose process was frozen does the same.
-STALL_S: Final = 1.0
 # A failover takes this many round trips: two for the longer election timeout, and one each for the pre-vote, the vote,
 # the new leader's first entry, forwarding a request, and committing it.
 ALLOWANCE_ROUND_TRIPS: Final = 7
@@ -92,7 +88,6 @@ class Engine:
         self._is_syncing = False
         self._is_apply_paused = False
         self._is_disk_full = False  # only so that the error is logged once
-        self._blocked_since_s: float | None = None  # since when proposals wait for a commit
         self.disk_allowance_s = 0  # ``DiskWatch`` raises it while the disks are slow
 
         # Three reasons to fail new proposals.
@@ -112,6 +107,7 @@ class Engine:
         self._forwarding = ProposalForwarding(process, consensus, applier, self.send, monotonic)
         self.claims = self._forwarding.claims  # claims that wait for tasks
         self._group_commit = pacing.GroupCommit(self._forwarding.queue, monotonic, self._wake)
+        self._pipeline = pacing.Pipeline(monotonic, self._wake)
         self.transfer = LeaderTransfer(consensus, log, self.send, self._wake, monotonic)
         self._apply_delay = pacing.ApplyDelay(self.core, self._forwarding.has_requests, monotonic)
         self.core.restore_to(applier.index)
@@ -369,10 +365,10 @@ class Engine:
         self._guard(self._after_sync)
 
     def _after_sync(self) -> None:
-        """Run a round on any node, except on a leader that still needs acknowledgements and has nothing to sync."""
+        """Run a round on any node, except on a leader that still needs acknowledgements and has nothing to write."""
         if not self.consensus.leading_term:
             self.consensus.finish_election()  # a winner becomes the leader only once its vote is on disk
-        if not self.consensus.needs_peer_acks or self._disk.is_dirty:
+        if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._forwarding.queue:
             # This round may begin the next sync at once. If that delayed step 5 again, a busy follower would lag.
             self._round(may_delay_applying=False)
 
@@ -382,7 +378,7 @@ class Engine:
         A leader runs step 5 before step 2 if that entry may wait for its clients' next requests (``GroupCommit``).
         """
         self._will_send_soon = True  # so ``_wake`` schedules nothing for what this round will send
-        self.consensus.tick()  # step 1
+        self._count_commits()  # step 1
         has_applied = False
         if self.consensus.leading_term and self._group_commit.waits_for_clients:
             has_applied = self._apply()  # step 5, early
@@ -413,6 +409,17 @@ class Engine:
             ):
                 self._wake()  # apply the rest after other callbacks have run
         self._end_round(has_applied=has_applied)
+
+    def _count_commits(self) -> None:
+        before = self.core.commit_index
+        self.consensus.tick()
+        if self.core.commit_index > before and self.consensus.leading_term:
+            self._pipeline.note_committed(
+                has_more=bool(self._in_flight() or self._forwarding.queue)
+            )
+
+    def _in_flight(self) -> int:
+        return self._config_log.memory.last_index - self.core.commit_index
 
     def _end_round(self, *, has_applied: bool) -> None:
         """Complete the reads that waited for the applied entries, fail overdue proposals, and set the timer."""
@@ -458,10 +465,12 @@ class Engine:
         """Append the queued proposals, unless they should wait for more to share their entry (group commit)."""
         queue, entries = self._forwarding.queue, self._config_log.memory
         while queue.operations and not self._stop_reason:
-            if entries.last_index > self.core.commit_index and not queue.is_entry_full():
-                if self._blocked_since_s is None:
-                    self._blocked_since_s = self._monotonic()
-                return  # until the previous entry is committed
+            if (
+                (in_flight := self._in_flight())
+                and not queue.is_entry_full()
+                and self._pipeline.keep_waiting(in_flight, is_syncing=self._is_syncing)
+            ):
+                return
             if self._apply_delay.is_behind(entries.last_index) or self._group_commit.keep_waiting():
                 return
             self._append_entry(queue.take_entry())
@@ -472,11 +481,10 @@ class Engine:
         seed = self._random.getrandbits(64)
         encode_entry = self._formats[self._config_log.log_format].encode_entry
         self._group_commit.note_appended(len(proposals))
-        blocked_since_s, self._blocked_since_s = self._blocked_since_s, None
         with_claims = proposals + self.claims.take_claims_for(proposals)
         entry = encode_entry(now_ms, seed, [proposal.data for proposal in with_claims])
         command = proposals_command([proposal.origin for proposal in with_claims], entry)
-        was_stalled = blocked_since_s is not None and self._monotonic() - blocked_since_s > STALL_S
+        was_stalled = self._pipeline.begin_entry(self._in_flight())
         try:
             if was_frozen or was_stalled:
                 self._config_log.append(self.core.term, bytes((NOOP,)))

@@ -5,11 +5,13 @@ committed entries. This module has one class for each thing that can wait:
 
     RoundTimer    the next round, if no message or proposal starts one earlier
     GroupCommit   the leader's next log entry, so that more proposals share it
+    Pipeline      the same entry, while earlier ones are not committed
     ApplyDelay    applying on a follower, so that it acknowledges newer entries first
 """
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
@@ -28,6 +30,13 @@ MAX_ENTRIES_AHEAD: Final = 16
 # The longest time that a follower delays applying while its disk syncs. This is short, because claims that
 # wait at the follower learn of new tasks only from applied entries.
 APPLY_EVERY_S: Final = 0.01
+# The time between pipelined entries is ``MAX_WAIT_S``, plus this for each entry in flight. So a round trip of 80 ms has
+# about 11 entries. ``MAX_ENTRIES_AHEAD`` limits their number.
+SPACING_S: Final = 0.0005
+# If proposals have waited longer than this for a commit, workers could not renew their leases. The leader then logs the
+# entry with which each term begins, a ``NOOP``. The state machine treats that as an outage (``tables/lease_grace``).
+# A leader whose process was frozen does the same.
+STALL_S: Final = 1.0
 
 
 class RoundTimer:
@@ -159,6 +168,52 @@ class GroupCommit:
     def _on_timer(self) -> None:
         self._timer = None
         self._callback()
+
+
+class Pipeline:
+    """Lets the leader append while earlier entries wait for its followers, and notices when commits stall.
+
+    The entries are spaced. Otherwise a burst would reach the limit of entries in flight, and later proposals would
+    wait for a whole round trip. On a fast network, the commit usually comes first, so entries stay large.
+    """
+
+    def __init__(self, monotonic: Callable[[], float], callback: Callable[[], None]) -> None:
+        self._monotonic = monotonic
+        self._timer = RoundTimer(asyncio.get_running_loop(), callback)
+        self._appended_s = -inf
+        self._advanced_s = -inf  # the last commit, or the last append with nothing in flight
+        self._blocked_since_s = (
+            inf  # since when proposals, appended or not, follow an uncommitted entry
+        )
+        self._has_stalled = False
+
+    def keep_waiting(self, in_flight: int, *, is_syncing: bool) -> bool:
+        """Return whether the next entry has to wait behind ``in_flight`` uncommitted ones."""
+        now_s = self._monotonic()
+        self._blocked_since_s = min(self._blocked_since_s, now_s)
+        # During a stall, the entry's time would expire leases that nobody could renew.
+        if is_syncing or now_s - self._advanced_s > STALL_S / 2:
+            return True
+        left_s = self._appended_s + MAX_WAIT_S + in_flight * SPACING_S - now_s
+        if left_s > 0:
+            self._timer.set(max(left_s, 0.001))  # uvloop rounds to milliseconds
+        return left_s > 0
+
+    def note_committed(self, *, has_more: bool) -> None:
+        """Record that the commit index has advanced, and whether further proposals are queued or in flight."""
+        self._advanced_s = now_s = self._monotonic()
+        self._has_stalled = self._has_stalled or now_s - self._blocked_since_s > STALL_S
+        self._blocked_since_s = now_s if has_more else inf
+
+    def begin_entry(self, in_flight: int) -> bool:
+        """Record that an entry is being appended, and return whether it follows a stall."""
+        self._appended_s = now_s = self._monotonic()
+        has_stalled = self._has_stalled or now_s - self._blocked_since_s > STALL_S
+        if not in_flight:
+            self._advanced_s = now_s
+        if has_stalled or not in_flight:
+            self._has_stalled, self._blocked_since_s = False, inf
+        return has_stalled
 
 
 class ApplyDelay:

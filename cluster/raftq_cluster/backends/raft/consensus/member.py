@@ -201,7 +201,7 @@ class Consensus:
         """Advance the commit index, and run the core's timers (election, heartbeat, step-down) if one is due."""
         core = self.core
         core.raise_commit(self._verified_commit)  # more of it may be on disk by now
-        if self.leading_term and core.is_leader:
+        if self.leading_term and core.is_leader and core.commit_index < self._log.durable_index:
             self._advance_commit()
         if core.due_in_s() <= 0:
             core.tick()

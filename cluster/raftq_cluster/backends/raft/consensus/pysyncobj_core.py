@@ -28,18 +28,12 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_overrides import (
 )
 from raftq_cluster.backends.raft.messages import LogRow
 
-_LEADING: Final = ROLES.index(LEADER)
-
 # Each function reads or calls a private member of the library's object, which is its first argument.
-_state: Final[Callable[[Any], int]] = attrgetter(FIELDS["state"])
-_term: Final[Callable[[Any], int]] = attrgetter(FIELDS["term"])
-_leader: Final[Callable[[Any], Any]] = attrgetter(FIELDS["leader"])
 _last_response_time: Final[Callable[[Any], dict[Node, float]]] = attrgetter(
     FIELDS["last_response_time"]
 )
 _next_append_time: Final[Callable[[Any], float]] = attrgetter(FIELDS["next_append_time"])
 _election_deadline: Final[Callable[[Any], float]] = attrgetter(FIELDS["election_deadline"])
-_noop_index: Final[Callable[[Any], int | None]] = attrgetter(FIELDS["noop_index"])
 _is_transferee: Final[Callable[[Any], bool]] = attrgetter(FIELDS["transfer_in_progress"])
 _on_message: Final = getattr(PatchedSyncObj, METHODS["receive"])
 _set_term: Final = getattr(PatchedSyncObj, METHODS["set_term"])
@@ -75,8 +69,20 @@ class RaftCore:
         """The highest index that is known to be committed and is on this node's disk, in the log or in a snapshot."""
         self.last_applied = 0
         """The index of the last applied entry. ``Engine`` advances it; the core only stores it."""
+        # Copies of the library's fields, because a round reads them dozens of times (``scripts/bench text-1``).
+        self.role: str = FOLLOWER
+        self.is_leader = False
+        self.term = 0
+        self.leader = ""  # of this term; "" if none is known
+        self.noop_index = 0  # of the no-op that began this node's latest leadership
         install_clock(self._monotonic)
         self._syncobj = PatchedSyncObj(node_id, callbacks, log, timing, self._election_timeout_s)
+        self._syncobj.observe(self._copy_fields)
+
+    def _copy_fields(self, state: int, term: int, leader: Any, noop_index: int | None) -> None:
+        self.role, self.is_leader = ROLES[state], ROLES[state] == LEADER
+        self.term, self.noop_index = term, noop_index or 0
+        self.leader = "" if leader is None else leader.id
 
     def tick(self) -> None:
         """Run the library's timers: start an election, request a heartbeat, or step down without a majority."""
@@ -210,27 +216,3 @@ class RaftCore:
 
     def _election_timeout_s(self) -> float:
         return self.min_election_s + self._election_spread_s * self._random()
-
-    @property
-    def role(self) -> str:
-        """``follower``, ``candidate`` or ``leader``."""
-        return ROLES[_state(self._syncobj)]
-
-    @property
-    def is_leader(self) -> bool:
-        return _state(self._syncobj) == _LEADING
-
-    @property
-    def term(self) -> int:
-        return _term(self._syncobj)
-
-    @property
-    def leader(self) -> str:
-        """The id of the leader of this term; "" if none is known."""
-        leader = _leader(self._syncobj)
-        return "" if leader is None else leader.id
-
-    @property
-    def noop_index(self) -> int:
-        """Index of the no-op that began the latest leadership of this node, 0 if there was none."""
-        return _noop_index(self._syncobj) or 0

@@ -66,12 +66,15 @@ FIELDS: Final = {
 }
 GLOBALS: Final = ("createJournal", "createPoller", "monotonicTime")  # replaced in pysyncobj.syncobj
 
+_OBSERVED: Final = tuple(FIELDS[name] for name in ("state", "term", "leader", "noop_index"))
 _Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term): the library's form
 _NOOP: Final = b"\x01"  # what the library appends when a leadership begins
 
 
 class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
     """The library's node class with raftq's overrides. The loop below the class installs them under private names."""
+
+    _observer: Callable[..., None] | None = None
 
     def __init__(
         self,
@@ -90,6 +93,16 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
             super().__init__(Node(node_id), [], _conf(timing), transport=to_callbacks)
         setattr(self, FIELDS["serializer"], _ForbiddenSerializer())
         setattr(self, FIELDS["need_load_dump"], False)
+
+    def observe(self, observer: Callable[..., None]) -> None:
+        """Call ``observer`` with the values of the fields ``_OBSERVED``, now and whenever one is assigned."""
+        self._observer = observer
+        observer(*[getattr(self, name) for name in _OBSERVED])
+
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        if name in _OBSERVED and self._observer is not None:
+            self.observe(self._observer)
 
     @property
     def commit_index(self) -> int:

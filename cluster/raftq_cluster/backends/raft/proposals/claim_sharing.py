@@ -159,13 +159,14 @@ class ClaimSharing:
             del self._node_of[process]
 
     def take_claims_for(self, proposals: Sequence[Proposal]) -> list[Proposal]:
-        """Take the waiting claims that can get the tasks which these proposals insert. Return them as proposals."""
+        """Take the waiting claims that can get the tasks which these proposals make ready, as proposals."""
         if not self._all_claims.claims:
             return []
         operations = [operation for proposal in proposals for operation in proposal.operations]
-        queues = self._applier.machine.queues
         taken = []
-        for (process, number), claim in self._all_claims.take_for(operations, queues):
+        for (process, number), claim in self._all_claims.take_for(
+            operations, self._applier.machine
+        ):
             node = self._node_of[process]
             # Drop a silent peer's claims, because the task would be leased to a worker that may never get it.
             if not node or self._consensus.is_recently_active(node):
