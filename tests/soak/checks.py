@@ -258,7 +258,7 @@ def _outputs(events: Events, evidence: Counter[str]) -> Iterator[str]:
 def _attempts(events: list[Output]) -> list[list[str]]:
     attempts: list[list[str]] = [[]]
     for event in events:
-        if event.type == "retry":
+        if event.type in {"retry", "discard"}:
             attempts.append([])
         elif event.type == "chunk":
             attempts[-1].append(event.value)

@@ -18,7 +18,7 @@ from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk, encode_local_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, state
-from raftq_cluster.core.handlers import expiry, prefix_moves, queue_settings
+from raftq_cluster.core.handlers import expiry, prefix_moves, queue_settings, streams
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import Imported, Refused
 from raftq_cluster.core.restore import restore
@@ -73,8 +73,9 @@ LIMITS: Final = {
         _Limit(export, "MAX_PART_RECORDS", 2),
     )
 }
-# Always lowered: ids collide, and snapshots are quick.
+# Always lowered: ids collide, snapshots are quick, and streams are trimmed.
 _SLOTS: Final = _Limit(first_versions, "SLOTS", 8)
+_STREAM_BYTES: Final = _Limit(streams, "MAX_STREAM_BYTES", 100)
 _SEAL_BYTES: Final = _Limit(state, "SEAL_BYTES")
 _CHECK_EVERY: Final = 9  # entries between recounts and comparisons of the whole state
 _TAKE_BACK_EVERY: Final = 4  # entries between the returns of values from disk to memory
@@ -102,6 +103,7 @@ class Episode:
     def __init__(self) -> None:
         self._real_limits: dict[_Limit, int] = {}
         self._lower(_SLOTS, _SLOTS.lowest)
+        self._lower(_STREAM_BYTES, _STREAM_BYTES.lowest)
         self.primary = CheckedMachine()
         self._replica: Machine | None = None
         self._is_replica_imported = False  # then it has the same contents, but another log

@@ -6,7 +6,8 @@ from typing import Any, Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields
-from raftq_cluster.core.log_records import OUTPUT, RETRY, STREAM, LogRecord
+from raftq_cluster.core.handlers import streams
+from raftq_cluster.core.log_records import DISCARD, OUTPUT, RETRY, STREAM, LogRecord, encode
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Claimed, Modified, Outcome, Refused, TaskRow
 from raftq_cluster.core.tables.queue import Task
@@ -16,6 +17,7 @@ from tests.swarm.steps import Entry, is_finished, require
 from tests.swarm.task_logs import read
 
 _KEEP_MS: Final = 300_000
+_MARKS: Final = ("", "", "", "", RETRY, DISCARD, "keep")
 
 
 class StreamDrawer:
@@ -42,7 +44,7 @@ class StreamDrawer:
         task = pick(claimed)
         claims, offset = (pick((0,) * 9 + (-1, 1)) for _ in range(2))
         chunks = pick(([], [b"1"], [b"2", b'"three"']))
-        emit = op.Emit(task.id, claims, offset, chunks, pick(("", "7")), pick((False, False, True)))
+        emit = op.Emit(task.id, claims, offset, chunks, pick(("", "7")), pick(_MARKS))
         done = op.Change(task.id, 0, "/a/done/gc=0", op.DELAY, pick((0, 1_000, 400_000)))
         requeue = op.ChangeOptions(reset_claims=True)
         end = pick((
@@ -69,8 +71,8 @@ class StreamChecker:
         # By the object, because ids are reused.
         self._expected = {task: list(read(machine, task.id, STREAM).records) for task in tasks}
         self._in_claim = {
-            task: len(records) - machine.logs[task.id].attempt_start
-            for task, records in self._expected.items()
+            task: machine.logs[task.id].stream.end - machine.logs[task.id].attempt_start
+            for task in tasks
         }
         self._tasks = dict(machine.tasks)
 
@@ -92,6 +94,8 @@ class StreamChecker:
             if is_claimed and self._in_claim.pop(task, 0) and not machine.has_journal(task):
                 records.append(LogRecord(RETRY, machine.now_ms))
             found = list(read(machine, task.id, STREAM).records)
+            if sum(len(encode(record)) for record in found) >= streams.MAX_STREAM_BYTES:
+                del records[: -len(found)]
             require(found == records, "a stream has other records", task.row(), found, records)
             if not isinstance(outcome, Refused):
                 self._check_key(operation, task, before[task.id])
@@ -105,10 +109,12 @@ class StreamChecker:
             require(is_writer, "a stream has a second writer", modify, row)
             count = self._in_claim.get(task, 0)
             require(emit.offset == count, "a stream has a gap or a duplicate", modify, count)
-            records = [LogRecord(RETRY, now_ms, name=emit.step)] * emit.retry
+            records = [LogRecord(emit.mark, now_ms, name=emit.step)] * (
+                emit.mark in (RETRY, DISCARD)
+            )
             records += [LogRecord(OUTPUT, now_ms, chunk, emit.step) for chunk in emit.chunks]
             self._expected.setdefault(task, []).extend(records)
-            self._in_claim[task] = count + len(records)
+            self._in_claim[task] = 0 if emit.mark == "keep" else count + len(records)
 
     def _check_removal(self, operation: Any, row: TaskRow) -> None:
         """Only a client that does not complete a task may remove its stream within five minutes of its end."""

@@ -242,7 +242,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a retry is not marked": (
         State.begin_attempt,
-        "if not self.has_journal(task)",
+        "if is_retry and not self.has_journal(task)",
         "if False",
         "a stream has other records",
         4,

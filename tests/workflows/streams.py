@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 import raftq
 from raftq.jobs.streams import StreamReader
-from tests.workflows.programs import Node, Program, World, generate
+from tests.workflows.programs import Interpreter, Node, Program, World, generate
 from tests.workflows.simulation import Fault, Run
 
 
@@ -19,7 +19,21 @@ class EmittingWorld(World):
         super().__init__(program)
         # By label, the output of each success.
         self.succeeded = defaultdict[int, list[list[Any]]](list)
+        self.used = set[int]()  # the labels of the steps whose results the body has got
         self._random, self._calls = Random(f"streams {seed}"), count()
+
+    def interpreter(self, flow: Any) -> Interpreter:
+        def ask(row: Any, *args: Any) -> Any:
+            command = type(flow)._ask(flow, row, *args)
+            asyncio.Future.add_done_callback(command, note)
+            return command
+
+        def note(command: Any) -> None:
+            if command.kind == "step" and not (command.cancelled() or command.exception()):
+                self.used.add(command.result())
+
+        flow._ask = ask
+        return super().interpreter(flow)
 
     async def call(self, node: Node, attempt: int) -> int:
         source = raftq.current_job() if node.kind.endswith("job") else raftq.current_step()
@@ -59,7 +73,7 @@ class StreamedRun(Run):
 
 
 def kept_by_reader(events: list[raftq.StreamEvent]) -> dict[str, list[Any]]:
-    """Return the chunks of each step that no retry has discarded."""
+    """Return the chunks of each step that no event has discarded."""
     assert [event.cursor for event in events[:-1]] == list(range(1, len(events))), events
     kept = defaultdict[str, list[Any]](list)
     for event in events[:-1]:
@@ -83,7 +97,10 @@ def check_streams(seed: int, runs: int = 6) -> Counter[str]:
             if step.kind in ("step", "job") and step.result:  # an undo has no result
                 own = kept.get(step.child or "order", {}).values()
                 chunks = [chunk for each in own for chunk in each if chunk[0] == step.result]
-                assert chunks in world.succeeded[step.result], (where, step, chunks)
+                is_used = step.kind == "job" or step.result in world.used
+                assert chunks in (world.succeeded[step.result] if is_used else [[]]), (where, step)
+        labels = {chunks[0][0] for chunks in kept.get("order", {}).values() if chunks}
+        assert labels <= world.used, (where, labels)
         counts.update(f"{it.type} events" for each in run.streams.values() for it in each)
         fault, position = random.choice(get_args(Fault)), random.randint(1, run.writes)
     return counts

@@ -8,6 +8,12 @@ from raftq.cli.output import json_text
 from raftq.jobs.streams import StreamReader
 from raftq.wire.printable import printable
 
+_NOTES = {
+    "retry": "{} runs again; disregard its earlier output",
+    "discard": "the result of {} is not used; disregard its output",
+    "truncated": "earlier output is no longer kept",
+}
+
 
 def follow(invocation: Invocation, client: Client, id_: str) -> bool:
     """Print until the run is over, and return whether it has finished. Scripts get each event as a line of JSON."""
@@ -17,7 +23,7 @@ def follow(invocation: Invocation, client: Client, id_: str) -> bool:
         for event in client._run(reader.read):
             if event.type == "chunk":
                 steps_with_output.add(event.step)
-            elif event.type == "retry" and invocation.printer.is_table:
+            elif event.type in {"retry", "discard"} and invocation.printer.is_table:
                 if event.step not in steps_with_output:
                     continue
                 steps_with_output.remove(event.step)
@@ -47,7 +53,7 @@ def _text(event: StreamEvent, *, is_in_line: bool) -> str:
 
 
 def _note(event: StreamEvent, id_: str) -> str:
-    if event.type == "retry":
-        who = f"step {event.step}" if event.step else "the job"
-        return f"raftq: {who} runs again; disregard its earlier output"
+    who = f"step {event.step}" if event.step else "the job"
+    if event.type in _NOTES:
+        return f"raftq: {_NOTES[event.type].format(who)}"
     return "" if event.state in {"", "finished"} else f"raftq: {id_} has ended as {event.state}"

@@ -88,17 +88,19 @@ class CurrentJob(MigrationHints):
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
         self._store(job_state.PROGRESS, encoded)
+        self._state.context._has_progressed = True
 
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the job's output, which ``job.stream()`` reads. Any thread can call this; it never blocks.
 
         Chunks are stored in order, in batches every 50 ms, and all of them before the job ends. If one cannot be stored,
-        the run does not succeed. Each further run, also after ``Snooze`` or a requeue, begins with a ``retry`` event.
+        the run does not succeed. Each further run begins with a ``retry`` event, unless the last one has set its
+        :attr:`progress` and raised ``Snooze``. A job that has emitted notices its cancellation within a second.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
             ValueError: the chunk is larger than 256 KiB, or has more than 100 levels of nesting.
-            Reject: the output of all runs exceeds 16 MiB, where each chunk counts 33 bytes more than its JSON.
+            Reject: the output of this run exceeds 16 MiB, where each chunk counts 33 bytes more than its JSON.
             Snooze: the store is full, or the worker has lost the job.
         """
         self._state.emit(chunk)

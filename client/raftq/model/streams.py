@@ -13,7 +13,8 @@ class StreamEvent:
     """An event from ``Job.stream``."""
 
     type: wire.EventType
-    """``"chunk"``; ``"retry"``: discard all earlier chunks with the same ``step``; or ``"end"``, which is the last."""
+    """``"chunk"``; ``"retry"`` or ``"discard"``: the earlier chunks with the same ``step`` are void; ``"truncated"``: you
+    have missed events that are no longer kept; or ``"end"``, which is the last."""
     cursor: int
     """Pass it as ``after`` to resume behind this event, in any process and on any node."""
     step: str
@@ -23,7 +24,7 @@ class StreamEvent:
     state: EndState | Literal[""]
     """Of ``"end"``: ``"finished"``, ``"failed"`` or ``"cancelled"``."""
     at: int
-    """When it was stored, in ms since the epoch; 0 for ``"end"``."""
+    """When it was stored, in ms since the epoch; 0 for ``"truncated"`` and ``"end"``."""
     _document: wire.StreamEvent = field(repr=False, compare=False)
 
     @classmethod

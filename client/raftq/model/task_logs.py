@@ -58,8 +58,8 @@ class Post:
 class Emit:
     """JSON-serializable ``chunks`` for the stream of a task that you hold. Jobs use ``current_job().emit`` instead.
 
-    ``claims`` is as in :class:`Append`, and ``offset`` the number of events that you have added since that claim. For
-    the ``step`` of a workflow, ``retry`` adds that event before the chunks.
+    ``claims`` is as in :class:`Append`, and ``offset`` the number of events that you have added since that claim.
+    A ``mark`` of ``"retry"`` or ``"discard"`` adds that event before the chunks; ``"keep"`` prevents a job's next ``retry``.
     """
 
     id: str
@@ -67,7 +67,7 @@ class Emit:
     offset: int
     chunks: Sequence[object] = ()
     step: str = ""
-    retry: bool = False
+    mark: documents.StreamMark = ""
 
 
 def add_emits(request: documents.ModifyRequest, emits: Iterable[Emit]) -> None:
@@ -81,7 +81,7 @@ def add_emits(request: documents.ModifyRequest, emits: Iterable[Emit]) -> None:
                 offset=emit.offset,
                 chunks=chunks,
                 step=emit.step,
-                retry=emit.retry,
+                mark=emit.mark,
             )
         )
 

@@ -42,6 +42,7 @@ ReasonCode = Literal[
 ]  # fmt: skip
 Position = Annotated[int, Meta(ge=0, le=2**53)]  # of a record in a task's log
 LogName = Literal["journal", "inbox"]
+StreamMark = Literal["", "retry", "discard", "keep"]
 SignalName = Annotated[str, Meta(min_length=1, max_length=200)]
 MAX_STATUS_BYTES = 32 * 1024
 MAX_RESULT_BYTES = 300 * 1024
@@ -288,8 +289,8 @@ class Emit(Document):
     """Output for the stream of a task that you hold: any JSON values. It leaves the task's version unchanged.
 
     ``claims`` must be that of the task as you claimed it, and ``offset`` the number of events that you have added since.
-    The cluster marks the retry of a job at its next claim. For the ``step`` of a workflow, ``retry`` adds that event
-    before the chunks.
+    A ``mark`` of ``retry`` or ``discard`` adds that event before the chunks. The next claim of a job adds a ``retry``,
+    unless its last emit has the mark ``keep``, after which offsets begin at 0.
     """
 
     id: Id
@@ -297,7 +298,7 @@ class Emit(Document):
     offset: Position
     chunks: list[Raw] = []
     step: Annotated[str, Meta(max_length=64)] = ""
-    retry: bool = False
+    mark: StreamMark = ""
 
 
 class Trim(Document):

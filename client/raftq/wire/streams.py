@@ -7,9 +7,11 @@ from msgspec import UNSET, Raw, UnsetType, json
 from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, WaitMs
 from raftq.wire.task_logs import EndState
 
-EVENT_BYTES: Final = 33  # what an event counts toward that, beside its value and its step
+EVENT_BYTES: Final = (
+    33  # what an event counts toward ``MAX_STREAM_BYTES``, beside its value and its step
+)
 
-EventType = Literal["chunk", "retry", "end"]
+EventType = Literal["chunk", "retry", "discard", "truncated", "end"]
 
 
 class StreamRequest(Document):
@@ -30,6 +32,9 @@ class StreamEvent(Reply, omit_defaults=True):
 
     - ``chunk``: the job, or the ``step`` of a workflow, has emitted ``value``.
     - ``retry``: the job or the ``step`` runs again. Discard all earlier chunks with the same ``step``.
+    - ``discard``: the ``step`` has failed or was cancelled, or its result was rejected. Discard its chunks likewise.
+    - ``truncated``: you have missed events, because a stream keeps only its newest 16 MiB. They may have discarded chunks
+      that you have. It has no ``at``.
     - ``end``: the run is over, with this ``state``. It has no ``at``, and only a requeue continues the stream.
 
     ``step`` is the number of the step's first attempt. After a restart of the workflow, it has a prefix, as in ``12.3``.

@@ -11,7 +11,7 @@ from msgspec import UNSET, Raw, UnsetType
 from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, WaitMs
 
 EndState = Literal["finished", "failed", "cancelled"]
-RecordType = Literal["entry", "signal", "cancel", "outcome", "output", "retry"]
+RecordType = Literal["entry", "signal", "cancel", "outcome", "output", "retry", "discard"]
 
 
 class LogsRequest(Document):
@@ -31,7 +31,8 @@ class LogsRequest(Document):
 class LogRecord(Reply, omit_defaults=True):
     """One record of a log. ``at`` is the log time at which it was added.
 
-    A journal has the type ``entry`` only. A stream has ``output`` and ``retry``, with the step as ``name``. An inbox has:
+    A journal has the type ``entry`` only. A stream has ``output``, ``retry`` and ``discard``, with the step as ``name``.
+    An inbox has:
 
     - ``signal``: ``name``, ``id`` and ``value`` are those of the post. ``sender`` is its token's name, or its claimant.
       ``text`` is the post's ``by``.

@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 from msgspec import UNSET
 
+from raftq.model.task_logs import Emit
 from raftq.model.tasks import Change, Delete, Modification, Target, Task
 from raftq.worker.error_text import truncate
 from raftq.worker.exceptions import IncompatibleCode, Snooze
@@ -99,14 +100,14 @@ def _update_own_delete(delete: Task | Target | Delete, version: int) -> Target |
     return Target(delete.id, version)
 
 
-def postpone(task: Task, snooze: Snooze) -> Completion:
+def postpone(task: Task, snooze: Snooze, emits: list[Emit]) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
     change = replace(_release_change(task, snooze.delay_ms), value=snooze._value)
     if isinstance(snooze, IncompatibleCode):
         # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
         err, is_unstarted = truncate(str(snooze)), task.claims == 1
         change = replace(change, err=err, reason_code="incompatible", reset_claims=is_unstarted)
-    return Completion(kind="released", modification=Modification(changes=[change]))
+    return Completion(kind="released", modification=Modification(changes=[change], emits=emits))
 
 
 def release(

@@ -33,6 +33,7 @@ from typing import Any, Final, Literal
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded
+from raftq.model.task_logs import Emit
 from raftq.model.tasks import Task
 from raftq.transport.clock import Clock
 from raftq.worker.commits import Committer
@@ -379,6 +380,12 @@ class TaskRun:
         streams = self.lease.context._streams
         return streams[0].own.error if streams else None
 
+    def _kept_output(self) -> list[Emit]:
+        """A job that snoozes after saving its progress continues from there, so its output stays valid."""
+        context = self.lease.context
+        is_kept = context._streams and context._has_progressed and not self._output_error()
+        return [context._streams[0].keep()] if is_kept else []
+
     def _has_noticed_interruption(self) -> bool:
         """Return whether an interrupted handler may have skipped work, so that its result must not be committed.
 
@@ -404,7 +411,7 @@ class TaskRun:
         if isinstance(error, StopWorker):
             return release(task, stop_worker=True)
         if isinstance(error, Snooze):
-            return postpone(task, error)
+            return postpone(task, error, self._kept_output())
         if self._interrupted_by:  # retry even if the error is not in retry_on
             return self._config.policy.retry_or_move(task, error)
         return self._config.policy.after_raise(task, error)

@@ -83,6 +83,7 @@ class Context:
 
     __slots__ = (
         "_call",
+        "_has_progressed",
         "_is_writer_woken",
         "_latest_status",
         "_latest_value",
@@ -110,7 +111,8 @@ class Context:
         """
 
         self._new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
-        self._streams: list[StreamWriter] = []  # see ``stream_writer``
+        self._streams: list[StreamWriter] = []  # see ``_stream_writer``
+        self._has_progressed = False  # whether this run of a job has set its progress
 
         # The last value passed to ``change_value``, for the write loop in :mod:`raftq.worker.leases`.
         self._latest_value: object = UNSET

@@ -66,6 +66,7 @@ _LOSS_REASONS: Final = {
 }
 
 MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
+WATCH_S: Final = 0.5  # the interval between reads of the watched tasks
 WRITE_S: Final = 1.0  # the interval between writes of a task's value
 WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 
@@ -171,6 +172,7 @@ class LeaseRenewer:
         self._clock = clock
         self._stats = stats
         self._leases: dict[str, Lease] = {}  # by task id
+        self._watched: set[str] = set()  # task ids
         self._request_done = asyncio.Event()  # wakes ``freeze`` after a renewal, write or fallback
 
         # The fallback thread.
@@ -351,11 +353,34 @@ class LeaseRenewer:
             if now < renew_at:
                 await self._renewal_alarm.sleep_until(renew_at)
                 continue
-            batch = [lease for lease in idle if lease.due_at(RENEW_EARLIEST) <= now][:MAX_BATCH]
-            self._begin_request(batch)
-            # In the background, so that a renewal that waits for an unavailable shard holds up no other lease.
-            renewing = self._spawn(self._renew(batch))
-            renewing.add_done_callback(partial(self._end_request, batch))
+            due = [lease for lease in idle if lease.due_at(RENEW_EARLIEST) <= now]
+            self._begin_renewal(due[:MAX_BATCH])
+
+    def _begin_renewal(self, batch: list[Lease]) -> None:
+        self._begin_request(batch)
+        # In the background, so that a renewal that waits for an unavailable shard holds up no other lease.
+        self._spawn(self._renew(batch)).add_done_callback(partial(self._end_request, batch))
+
+    def watch(self, task: Task) -> None:
+        """Notice another client's change of a held task, such as its cancellation, long before the next renewal."""
+        if not self._watched:
+            self._spawn(self._read_watched())
+        self._watched.add(task.id)
+
+    async def _read_watched(self) -> None:
+        """A read needs no log entry. What a change means is left to a renewal."""
+        while self._watched:
+            await self._clock.sleep(WATCH_S)
+            leases = [lease for lease in self._idle_leases() if lease.task.id in self._watched]
+            for at in range(0, len(leases), MAX_BATCH):
+                batch = {(it.task.id, it.task.version): it for it in leases[at : at + MAX_BATCH]}
+                ids = [id_ for id_, _ in batch]
+                with suppress(RaftqError):  # the renewals report it
+                    for task in await self._client.tasks(id=ids, limit=len(ids), omit_values=True):
+                        batch.pop((task.id, task.version), None)
+                    if changed := [lease for lease in batch.values() if lease.is_idle()]:
+                        self._begin_renewal(changed)
+            self._watched &= self._leases.keys()
 
     async def _renew(self, batch: list[Lease]) -> None:
         """Renew leases. A lease is lost if the token has no permission to claim from its task's current queue."""

@@ -24,6 +24,7 @@ from raftq.errors import DependencyError, MisuseError, Overloaded
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Modification, Task
 from raftq.transport.clock import Clock
+from raftq.wire.documents import StreamMark
 from raftq.wire.names import MAX_STREAM_BYTES
 from raftq.wire.streams import EVENT_BYTES
 from raftq.worker.exceptions import Reject, Snooze
@@ -45,19 +46,19 @@ _log = logging.getLogger("raftq.worker")
 class Output:
     """The output of one attempt. ``error`` says why some of it was not stored; the attempt must then fail with that."""
 
-    def __init__(self, writer: "StreamWriter", step: str) -> None:
-        self.step = step
+    def __init__(self, writer: "StreamWriter", step: str, mark: StreamMark = "") -> None:
+        self.step, self.mark = step, mark
         self.error: Exception | None = None
         self.is_used = False
         self.is_closed = False
         self.flushed: asyncio.Future[None] | None = None
-        self._writer = writer
+        self._writer, self._size_bytes = writer, 0
 
     def emit(self, chunk: Raw) -> None:
         """Queue a chunk of JSON. Thread-safe, and does not block.
 
         Raises:
-            Reject: the stream is full.
+            Reject: the stream could not keep all output of this attempt. That also bounds the queue.
             Snooze: the store is full, or the worker has lost the task.
             MisuseError: the attempt has ended.
         """
@@ -65,6 +66,10 @@ class Output:
             raise self.error.with_traceback(None)
         if self.is_closed:
             raise MisuseError("the job or step has ended, so it cannot emit any more")
+        size_bytes = self._size_bytes + EVENT_BYTES + len(self.step) + len(chunk)
+        if size_bytes > MAX_STREAM_BYTES:
+            raise Reject(f"one attempt emits too much: max_stream_bytes is {MAX_STREAM_BYTES}")
+        self._size_bytes = size_bytes
         self._writer.add(self, chunk)
 
     def close(self) -> "asyncio.Future[None] | None":
@@ -77,33 +82,47 @@ class StreamWriter:
     """Writes to the stream of a task, as it was claimed. Only :meth:`add` is thread-safe."""
 
     def __init__(
-        self, submit: Submit, clock: Clock, loop: asyncio.AbstractEventLoop, task: Task
+        self,
+        submit: Submit,
+        clock: Clock,
+        loop: asyncio.AbstractEventLoop,
+        watch: Callable[[Task], None],
+        task: Task,
     ) -> None:
+        self.watch = watch
+        """Is called at the first write. Someone is then likely to read along, so a cancellation must be noticed soon."""
         self.own = Output(self, "")
         """The output of a job."""
         self.steps_with_output: set[str] = set()
         """The steps whose next attempt is marked as a retry."""
         self._submit, self._clock, self._loop, self._task = submit, clock, loop, task
-        # A chunk, the mark of a retry (None), or the future that waits for the items before it.
+        # A chunk, the mark of its output (None), or the future that waits for the items before it.
         self._items: deque[tuple[Output, Raw | asyncio.Future[None] | None]] = deque()
-        self._size_bytes = self._offset = self._flushes = 0
+        self._offset = self._flushes = 0
         self._is_sending = self._is_busy = False
         self._pause: asyncio.Future[None] | None = None
 
     def output(self, step: str) -> Output:
         """Return the output for a new attempt of a step."""
-        output = Output(self, step)
+        output = Output(self, step, "retry")
         if step in self.steps_with_output:
             self.add(output, None)
         return output
 
+    async def discard(self, steps: list[str]) -> Exception | None:
+        """Mark the output of ended steps as void. Return the error if that was not stored."""
+        outputs = [Output(self, step, "discard") for step in steps]
+        for output in outputs:
+            self.add(output, None)
+        await self.flush(outputs[-1])
+        return next((output.error for output in outputs if output.error), None)
+
+    def keep(self) -> Emit:
+        """Return the part of a job's commit with which its next run continues the output, which must be flushed."""
+        return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
+
     def add(self, output: Output, chunk: Raw | None) -> None:
-        """Queue a chunk or a mark. The limit is checked here too, which bounds the queue."""
-        if chunk is not None:
-            size_bytes = self._size_bytes + EVENT_BYTES + len(output.step) + len(chunk)
-            if size_bytes > MAX_STREAM_BYTES:
-                raise Reject(f"the stream is full: max_stream_bytes is {MAX_STREAM_BYTES}")
-            self._size_bytes = size_bytes
+        """Queue a chunk or a mark."""
         output.is_used = True
         self._items.append((output, chunk))
         if not self._is_busy:
@@ -158,10 +177,12 @@ class StreamWriter:
 
     def _send(self, batch: dict[Output, list[Raw | None]]) -> None:
         task, offset, emits = self._task, self._offset, []
+        if not offset:
+            self.watch(task)
         for output, items in batch.items():
             chunks = [item for item in items if item is not None]
-            is_retry = items[0] is None
-            emits.append(Emit(task.id, task.claims, offset, chunks, output.step, is_retry))
+            mark = output.mark if items[0] is None else ""
+            emits.append(Emit(task.id, task.claims, offset, chunks, output.step, mark))
             offset += len(items)
         on_outcome = partial(self._on_outcome, list(batch), offset)
         self._submit(Modification(emits=emits), on_outcome, FULL_STORE_WAIT_S)
@@ -179,7 +200,7 @@ class StreamWriter:
 
 
 def _failure_for(refusal: Exception) -> Exception:
-    """Return how an attempt ends if its output was refused. A retry cannot help a full stream, which keeps everything."""
+    """Return how an attempt ends if its output was refused."""
     if isinstance(refusal, DependencyError):
         return Snooze(0)
     if isinstance(refusal, Overloaded):

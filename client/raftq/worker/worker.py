@@ -323,11 +323,14 @@ class Worker:
     def _create_services(self, client: AsyncClient, threads: DaemonThreads) -> WorkerServices:
         clock = self._clock or client.clock
         commits = Committer(client, clock, self.stats)
+        leases = LeaseRenewer(client, self._lease_s, clock, self.stats)
         return WorkerServices(
             client=client,
             commits=commits,
-            new_stream=partial(StreamWriter, commits.submit_waiting, clock, threads.loop),
-            leases=LeaseRenewer(client, self._lease_s, clock, self.stats),
+            new_stream=partial(
+                StreamWriter, commits.submit_waiting, clock, threads.loop, leases.watch
+            ),
+            leases=leases,
             threads=threads,
             stats=self.stats,
             clock=clock,

@@ -35,6 +35,9 @@ from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
 MAX_RETRY_ERROR_CHARS: Final = 300  # the journal keeps so much of an error that is retried
+CANCELLED_PAUSE: Final = (
+    "1m"  # before a step that ``emit`` has stopped runs again, if it is shielded
+)
 
 
 class StepCall(NamedTuple):
@@ -66,12 +69,22 @@ class CurrentStep:
     """The step's function, as ``module.name``."""
     workflow_id: str
     _emit: Callable[[object], object] = field(default=encode_chunk, repr=False, compare=False)
+    _is_cancelled: Callable[[], bool] = field(default=bool, repr=False, compare=False)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the step should stop: it has timed out or was cancelled, or its workflow's cancellation waits for it."""
+        return self._is_cancelled()
 
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the workflow's output, like :meth:`CurrentJob.emit`, and with the same errors.
 
         All chunks are stored before the step's result, and a replay does not repeat them. A further attempt begins with
         a ``retry`` event for this step. A child has a stream of its own, and a fork starts with an empty one.
+        If the body does not get the step's result, a ``discard`` event follows.
+
+        Raises:
+            Snooze: also within a second of the workflow's cancellation, which ends the step. Not if it has an ``undo``.
         """
         self._emit(chunk)
 
@@ -142,7 +155,7 @@ class Attempt:
         self._on_end: Callable[[wire.Event], None] | None = on_end
         self._call: InterruptibleCall | None = None  # while a thread runs the function
         self._state: _StepState | None = None
-        self._is_stopped = False
+        self._is_stopped = self.is_workflow_cancelled = False
         self._interruption: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
         self._loop = environment.services.threads.loop
@@ -205,7 +218,12 @@ class Attempt:
             return event
         return wire.Failed(event.number, store_error(error))
 
+    def _is_cancelled(self) -> bool:
+        return self.is_workflow_cancelled or self._interruption is not None
+
     def _emit(self, chunk: object) -> None:
+        if self.is_workflow_cancelled and self._command.undo is None:
+            raise Snooze(CANCELLED_PAUSE)  # a step that awaits its retry holds up no cancellation
         self._output.emit(encode_chunk(chunk))
 
     async def _run(self) -> wire.Event:
@@ -214,7 +232,14 @@ class Attempt:
         active_run.set(self)
         running_task.set(replace(environment.context.task, attempt=command.failures))  # for logs
         running_step.set(
-            CurrentStep(command.key, command.failures, command.row.name, workflow_id, self._emit)
+            CurrentStep(
+                command.key,
+                command.failures,
+                command.row.name,
+                workflow_id,
+                self._emit,
+                self._is_cancelled,
+            )
         )
         call = self._call_async if self._step.is_async else self._call_in_thread
         try:

@@ -147,6 +147,7 @@ class Machine:
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
         self.cancelled_timers: list[int] = []  # since the last entry
+        self.discarded: list[int] = []  # the steps whose output the runner has yet to mark as void
         # For the notes of the next entry.
         self.read_signals: dict[str, str] = {}  # why each was dropped, or ""
         self._new_patches: list[str] = []
@@ -284,7 +285,7 @@ class Machine:
         self.event_count += 1
         self.loop.now_ms = now_ms
         self.loop.run(_HANDLERS[type(event)], self, event)
-        if self._is_cancel_held() and not any(map(self._may_be_running, self.open.values())):
+        if self.is_cancel_held() and not any(map(self._may_be_running, self.open.values())):
             self.loop.run(self._deliver_cancel)
         while waiter := next((it for it, is_met in self._waiters.items() if is_met()), None):
             del self._waiters[waiter]
@@ -296,7 +297,7 @@ class Machine:
         """Return the pending commands that may begin. While cancelled work is still ending, only timers may."""
         if not self.pending:
             return []
-        is_held = self._is_cancel_held() or any(
+        is_held = self.is_cancel_held() or any(
             command.must_stop and command.kind in ("step", "job") for command in self.open.values()
         )
         return [command for command in self.pending if not is_held or command.kind == "timer"]
@@ -508,6 +509,11 @@ class Machine:
         self._seed, self.id = entry.fork, entry.fork_id
         if self._random is not None:  # the body may hold on to it
             self._random.seed(self._seed)
+
+    def discard_output(self, command: Command) -> None:
+        """Tell the readers of the stream that the body does not use the result of an ended step."""
+        if command.kind == "step" and not self.is_replaying:
+            self.discarded.append(command.first_number)
 
     def blame(self, command: Command, error: Exception) -> Exception:
         """Record that a command is the cause of an error, and return the error."""
@@ -737,13 +743,15 @@ class Machine:
                 raise CodeChanged(f"step {done.number}, {command.row.name}: {error}") from None
         if command.undo is not None:
             self.undos[command] = deepcopy(result)
-        if not command.done():
+        if command.done():
+            self.discard_output(command)
+        else:
             command.set_result(result)
 
     def _on_failed(self, failed: wire.Failed) -> None:
         command = self._close_unsuccessful(failed.number)
         command.can_resume = failed.can_resume
-        if self._overflow is not None and self._is_cancel_held():  # which would cancel the cleanup
+        if self._overflow is not None and self.is_cancel_held():  # which would cancel the cleanup
             self._stopped.append(command)
         elif not command.done():
             command.set_exception(self.blame(command, load_error(failed.error)))
@@ -770,6 +778,7 @@ class Machine:
         command = self.open.pop(number)
         if command.kind in CHILD_KINDS:
             self.children.add_end(has_succeeded=False)
+        self.discard_output(command)
         self._failures.append((command.cancelled_at or self.event_count, command))
         return command
 
@@ -834,7 +843,8 @@ class Machine:
             for command in self.open.values():
                 command.must_stop |= command.kind in CHILD_KINDS
 
-    def _is_cancel_held(self) -> bool:
+    def is_cancel_held(self) -> bool:
+        """Return whether a cancellation waits for running work."""
         return self.is_cancel_requested and not self._is_cancel_delivered
 
     def _may_be_running(self, command: Command) -> bool:

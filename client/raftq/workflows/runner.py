@@ -111,6 +111,7 @@ class Runner:
         self._handled: set[int] = set()  # it has an outcome in ``_events``, or was told to stop
         # Times.
         self._poll_at_s = self._report_at_s = 0.0
+        self._poll_s = POLL_S
         self._min_now_ms = task.modified
         self._clock_offset_ms = task.modified - services.client.clock.monotonic() * 1_000
 
@@ -122,6 +123,11 @@ class Runner:
     def notice_mail(self) -> None:
         """Read the inbox in the next turn."""
         self._poll_at_s = 0.0
+        self._wakeup.set()
+
+    def _poll_faster(self, _task: Task) -> None:
+        self._poll_s = POLL_S / 2
+        self._poll_at_s -= self._poll_s
         self._wakeup.set()
 
     async def run(self) -> Completion:
@@ -260,6 +266,8 @@ class Runner:
             now_ms, events = await self._collect()
             mail_count = sum(each.is_mail for each in events)
             fed = self._feed(now_ms, self._within_limits(now_ms, events))
+            if machine.discarded:
+                await self._discard_output()
             self._journal.only_signals = machine.accepted_signals()
             expects_mail = self._expects_mail(mail_count)
             if fed and not expects_mail and self._is_last_entry(now_ms):
@@ -286,6 +294,16 @@ class Runner:
                 raise Snooze(0)
             elif context.is_worker_stopping or not self._due_timers(self._now_ms()):
                 return self._end_claim()
+
+    async def _discard_output(self) -> None:
+        """The marks precede the entry with their cause, so that no crash loses them."""
+        writer, numbers = self._context._stream_writer(), self._machine.discarded
+        steps, self._machine.discarded = [*map(self._journal.step_in_stream, numbers)], []
+        if not self._journal.has_stream:
+            steps = [step for step in steps if step in writer.steps_with_output]
+        error = await writer.discard(steps) if steps else None
+        if error is not None and not self._machine.is_cancel_requested:  # which needs no space
+            raise error
 
     def _expects_mail(self, mail_count: int) -> bool:
         """Return whether more mail is there, or is likely while children end quickly. A read costs less than a replay."""
@@ -402,7 +420,7 @@ class Runner:
         is_timer_due = any(timer.at > read_ms for timer in self._due_timers(now_ms))
         if not (is_timer_due or self._loop.time() >= self._poll_at_s):
             return mail
-        self._poll_at_s = self._loop.time() + POLL_S
+        self._poll_at_s = self._loop.time() + self._poll_s
         return await self._journal.read_mail()
 
     def _events_of(self, mail: Sequence[LogRecord]) -> list[TimedEvent]:
@@ -601,6 +619,8 @@ class Runner:
         if number in self._attempts:
             if command.must_stop and command.undo is None:
                 self._attempts[number].stop()
+            elif self._machine.is_cancel_held() and not command.row.undoes:
+                self._attempts[number].is_workflow_cancelled = True
         elif command.must_stop and (command.undo is None or command.at > now_ms):
             self._end_command(wire.Stopped(number))
         elif command.at > now_ms:
@@ -611,7 +631,8 @@ class Runner:
             self._wakeup.set()
         elif may_start and not self._context.is_worker_stopping:
             step = self._journal.step_in_stream(command.first_number)
-            output = self._context._stream_writer().output(step)
+            writer = self._context._stream_writer()
+            writer.watch, output = self._poll_faster, writer.output(step)
             self._attempts[number] = Attempt(
                 self._environment, command, output, partial(self._end_attempt, output)
             )

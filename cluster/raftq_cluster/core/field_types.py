@@ -32,6 +32,7 @@ WORKFLOW: Final = 2
 Kind: TypeAlias = Annotated[int, Bounds(PLAIN_TASK, WORKFLOW)]
 Order: TypeAlias = Annotated[str, ("random", "fifo", "priority", "strict")]
 LogName: TypeAlias = Annotated[str, ("journal", "inbox", "stream")]  # see ``log_records``
+StreamMark: TypeAlias = Annotated[str, ("", "retry", "discard", "keep")]
 TrimmedLog: TypeAlias = Annotated[str, ("journal", "inbox")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
 NEEDS_RESULT: Final = "result"

@@ -26,7 +26,8 @@ CANCEL: Final = "cancel"
 OUTCOME: Final = "outcome"
 OUTPUT: Final = "output"
 RETRY: Final = "retry"
-LOG_OF: Final = {ENTRY: JOURNAL, SIGNAL: INBOX, CANCEL: INBOX, OUTCOME: INBOX, OUTPUT: STREAM, RETRY: STREAM}  # fmt: skip
+DISCARD: Final = "discard"
+LOG_OF: Final = {ENTRY: JOURNAL, SIGNAL: INBOX, CANCEL: INBOX, OUTCOME: INBOX, OUTPUT: STREAM, RETRY: STREAM, DISCARD: STREAM}  # fmt: skip
 _TYPES: Final = tuple(LOG_OF)  # a record stores the position of its type
 
 _HEAD: Final = Struct("<BqI")

@@ -34,6 +34,7 @@ from raftq_cluster.core.field_types import (
     Positive,
     Rate,
     ReasonCode,
+    StreamMark,
     TrimmedLog,
 )
 from raftq_cluster.core.positions import (
@@ -392,7 +393,7 @@ class Post(NamedTuple):
 
 
 class Emit(NamedTuple):
-    """Add the mark of a ``retry``, and then JSON ``chunks``, to the stream of a task; see ``handlers/streams``.
+    """Add a ``mark``, and then JSON ``chunks``, to the stream of a task; see ``handlers/streams``.
 
     ``claims`` is as in :class:`Append`, and ``offset`` is how many records that claim has added before.
     """
@@ -402,7 +403,7 @@ class Emit(NamedTuple):
     offset: Count
     chunks: Sequence[bytes] = ()
     step: str = ""
-    retry: bool = False
+    mark: StreamMark = ""
 
 
 class More(NamedTuple):

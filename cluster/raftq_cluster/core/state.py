@@ -773,11 +773,11 @@ class State:
                 self._seal(logs, log)
         self.count_logs(task, logs, 1)
 
-    def begin_attempt(self, task: Task) -> None:
+    def begin_attempt(self, task: Task, *, is_retry: bool = True) -> None:
         """Start the output of a new claim. If a job has emitted in its last one, mark the retry, which needs no space."""
         logs = self.logs_of(task.id)
         if logs.stream.end > logs.attempt_start:
-            if not self.has_journal(task):
+            if is_retry and not self.has_journal(task):
                 self.append_record(task, LogRecord(RETRY, self.now_ms))
             save_before_change(self.copies, logs)
             logs.attempt_start = logs.stream.end

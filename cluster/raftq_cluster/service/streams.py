@@ -41,17 +41,18 @@ async def read(
     if document.after > page.end:
         detail = f"the stream ends at {page.end}, so this cursor is of another task, or older than a restore"
         raise Refusal("invalid", detail, field="after", index=index)
-    events = [
+    events = [StreamEvent("truncated", page.start)] if document.after < page.start else []
+    events += [
         StreamEvent(
-            "chunk" if record.type == "output" else "retry",
+            "chunk" if record.type == "output" else record.type,
             cursor,
             record.at,
             record.name,
             record.value,
         )
-        for cursor, record in enumerate(page.records, document.after + 1)
+        for cursor, record in enumerate(page.records, page.position + 1)
     ]
-    cursor = document.after + len(events)
+    cursor = page.position + len(page.records)
     if logs.ended_as and cursor == page.end:
         events.append(StreamEvent("end", cursor, state=logs.ended_as))
     return index, StreamReply(events=events, cursor=cursor)

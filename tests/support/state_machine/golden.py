@@ -135,7 +135,7 @@ def _later_operations() -> dict[str, Any]:
         "append and trim": modify(
             appends=[op.Append("id1", 2, 2**53, b"{}")], trims=[op.Trim("id1", "inbox", 1)]
         ),
-        "emit": modify(emits=[op.Emit("id1", 2, 3, [b"1", b"{}"], "é", retry=True)]),
+        "emit": modify(emits=[op.Emit("id1", 2, 3, [b"1", b"{}"], "é", "retry")]),
         "collect": op.Collect(op.COLLECT, "/a/gc=0", 200),
         "collect docs": op.CollectDocs(op.COLLECT_DOCS, "/ns/gc=0", "k", ("d1", "é")),
         "import begins": op.Import(op.IMPORT, state_import.BEGIN, EXPORT_ID, 2**53),
@@ -189,7 +189,7 @@ def snapshot_records() -> list[tuple[Any, ...]]:
     table.insert("/w", "workflow")
     workflow = table.claim_one("/w")
     table.do(modify(appends=[op.Append("workflow", 1, at, b"[%d]" % at) for at in range(2)]))
-    table.do(modify(emits=[op.Emit("workflow", 1, 0, [b"1"], "2", retry=True)]))
+    table.do(modify(emits=[op.Emit("workflow", 1, 0, [b"1"], "2", "retry")]))
     table.change(workflow, queue="/w/done/gc=0")  # which seals its journal
     mail = LogRecord(CANCEL, START_MS, b"1", "name", "id", "é", "code", "text")
     table.machine.append_record(table.machine.tasks["workflow"], mail)

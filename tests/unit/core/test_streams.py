@@ -61,7 +61,7 @@ def test_limits_of_the_client_are_those_of_the_state_machine():
 def test_emit_appends_in_order_and_keeps_version_and_kind(table):
     row = emitting(table)
     parts = (
-        op.Emit("job", 1, 1, [b"2"], "a", retry=True),
+        op.Emit("job", 1, 1, [b"2"], "a", "retry"),
         op.Emit("job", 1, 3),
         op.Emit("job", 1, 3, [b"3"]),
     )
@@ -125,12 +125,26 @@ def test_claim_of_workflow_marks_nothing(table):
     assert stream(table, "flow") == [("output", "1", b"1"), ("output", "2", b"2")]
 
 
-def test_full_stream_refuses_chunks_but_takes_a_mark(table):
+def test_emit_drops_only_chunks_beyond_the_limit_also_after_import(table, monkeypatch):
+    monkeypatch.setattr(streams, "MAX_STREAM_BYTES", 2 * (5_000 + MAIL_BYTES))
     emitting(table)
-    room = streams.MAX_STREAM_BYTES - 2 * MAIL_BYTES - 1
-    refused = table.send(op.Emit("job", 1, 1, [b"1" * (room + 1)]))
-    assert (refused.code, refused.limit_name) == ("too_large", "max_stream_bytes")
-    table.accepted(op.Emit("job", 1, 1, [b"1" * room]), op.Emit("job", 1, 2, retry=True))
+    table.accepted(op.Emit("job", 1, 1, [digit * 5_000 for digit in (b"2", b"3", b"4")]))
+    other = WorkflowTable()
+    for step in moves.cut(table.machine).steps():
+        other.do(step)
+    for each in (table, other):
+        assert [value[:1] for *_, value in stream(each)] == [b"3", b"4"]
+        each.accepted(op.Emit("job", 1, 4, [b"5" * 4_999]))
+        assert each.ask(Logs("job")).stream[:2] == (2, 5)
+
+
+def test_claim_marks_no_retry_after_keep(table):
+    emitting(table)
+    table.accepted(op.Emit("job", 1, 1, mark="keep"))
+    table.pass_ms(LEASE_MS)
+    table.claim_one(JOBS)
+    table.accepted(op.Emit("job", 2, 0, [b"2"]))
+    assert stream(table) == [("output", "", b"1"), ("output", "", b"2")]
 
 
 def test_full_store_refuses_emit_even_with_the_delete_but_not_the_delete(table):

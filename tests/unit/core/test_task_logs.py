@@ -432,14 +432,14 @@ def test_import_restores_logs_that_span_parts(table: TaskTable) -> None:
 
 
 ENTRY_DATA = encode(LogRecord(ENTRY, 1, b"1"))
-BEGIN = (LOGS, "t", b"", 0, 1, 0, 0, None)  # the journal starts at 1
+BEGIN = (LOGS, "t", b"", 0, 1, 0, 0, 0, None)  # the journal starts at 1
 FIRST = (CHUNK, "t", JOURNAL, 0, 2, ENTRY_DATA * 2)
 
 
 @pytest.mark.parametrize(
     ("records", "why"),
     [
-        ([(LOGS, "other", b"", 0, 0, 0, 0, None)], "have no task"),
+        ([(LOGS, "other", b"", 0, 0, 0, 0, 0, None)], "have no task"),
         ([BEGIN, BEGIN], "out of order"),
         ([(CHUNK, "t", JOURNAL, 0, 1, ENTRY_DATA)], "out of order"),
         ([BEGIN, (CHUNK, "t", JOURNAL, 0, 1, ENTRY_DATA)], "out of order"),

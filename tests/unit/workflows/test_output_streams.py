@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
 from tests.support.client.workers import serving
+from tests.workflows.simulation import _Clock, _simulate
 
 import raftq
 from raftq.testing import ManualClock, MemoryQueue
@@ -100,10 +102,9 @@ def test_emit_rejects_bad_chunk_and_late_call(app, jobs, log):
     assert seen(handle) == [None, "end finished"]
 
 
-@pytest.mark.parametrize("module", [streams, core_streams])
 @pytest.mark.parametrize("kind", ["job", "step"])
-def test_full_stream_fails_run_without_retry(app, jobs, monkeypatch, module, kind):
-    monkeypatch.setattr(module, "MAX_STREAM_BYTES", 100)
+def test_emit_beyond_the_limit_fails_run_without_retry(app, jobs, monkeypatch, kind):
+    monkeypatch.setattr(streams, "MAX_STREAM_BYTES", 100)
 
     async def talk() -> None:
         getattr(raftq, f"current_{kind}")().emit("x" * 100)
@@ -174,10 +175,10 @@ def test_stream_of_workflow_marks_only_the_step_that_runs_again_also_after_reque
 
     handle = order.enqueue()
     jobs.advance("10s")
-    assert seen(handle) == ["a", "b", "retry 2", "b", "end failed"]
+    assert seen(handle) == ["a", "b", "retry 2", "b", "discard 2", "end failed"]
     handle.requeue()
     jobs.advance()
-    assert seen(handle, 4) == ["retry 2", "b", "end finished"]
+    assert seen(handle, 5) == ["retry 2", "b", "end finished"]
 
 
 def test_stream_outlives_restart_with_new_step_names_and_is_not_forked(app, jobs):
@@ -264,3 +265,122 @@ def test_get_follow_prints_text_for_people_and_events_for_scripts(app, jobs):
     assert json.loads(lines[-1]) == {"type": "end", "cursor": 9, "state": "failed"}
     assert invoke(Opened(jobs.queue), "get", "none", "--follow").code == 4
     assert invoke(Opened(jobs.queue), "get", id_, id_, "--follow").code == 2
+
+
+@pytest.fixture
+def small_streams(monkeypatch):
+    """Return a chunk of which a stream keeps three."""
+    for module in (streams, core_streams):
+        monkeypatch.setattr(module, "MAX_STREAM_BYTES", 12_000)
+    return "x" * 5_000
+
+
+def test_stream_of_restarting_workflow_drops_its_oldest_output(app, jobs, small_streams):
+    @app.workflow
+    async def chat(flow, left: int) -> None:
+        await flow.step(lambda: raftq.current_step().emit(small_streams))
+        if left:
+            flow.restart(left - 1)
+
+    handle = chat.enqueue(9)
+    jobs.advance()
+    kept = [*[small_streams] * 3, "end finished"]
+    assert (seen(handle, 6), seen(handle, 7)) == (["truncated", *kept], kept)
+    assert [event.cursor for event in handle.stream()] == [7, 8, 9, 10, 10]
+
+
+def job_or_step(app, kind, function, **options):
+    async def order(flow) -> None:
+        await flow.step(function)
+
+    return app.job(**options)(function) if kind == "job" else app.workflow(**options)(order)
+
+
+@pytest.mark.parametrize("kind", ["job", "step"])
+def test_emit_does_not_count_output_of_failed_attempts(app, jobs, log, small_streams, kind):
+    def talk() -> None:
+        for _ in range(2):
+            getattr(raftq, f"current_{kind}")().emit(small_streams)
+        if not log:
+            raise OSError
+
+    handle = job_or_step(app, kind, talk, attempts=3, backoff=0).enqueue()
+    jobs.advance("1s")
+    assert "OSError" in handle.status().error
+    log.append("repaired")
+    handle.requeue()
+    jobs.advance()
+    assert [it.type for it in handle.stream()][-4:] == ["retry", "chunk", "chunk", "end"]
+    assert handle.status().state == "finished"
+
+
+@pytest.mark.parametrize("end", ["fails", "is cancelled", "awaits its retry", "returns too late"])
+def test_stream_discards_step_whose_result_the_body_does_not_get(app, jobs, end):
+    async def primary() -> None:
+        raftq.current_step().emit("half of A")
+        if end in ("fails", "awaits its retry"):
+            raise raftq.Reject("no") if end == "fails" else raftq.Snooze("1h")
+        with suppress(*[asyncio.CancelledError] * (end == "returns too late")):
+            await asyncio.Event().wait()
+
+    @app.workflow
+    async def answer(flow) -> None:
+        first = flow.step(primary)
+        await (flow.sleep(1) if end in ("fails", "awaits its retry") else flow.step(int))
+        first.cancel()
+        await flow.step(lambda: raftq.current_step().emit("all of B"))
+
+    handle = answer.enqueue()
+    jobs.advance("2s")
+    assert seen(handle) == ["half of A", "discard 1", "all of B", "end finished"]
+
+
+@pytest.mark.parametrize(
+    ("saves", "events"), [(True, [0, 1, 2, 3]), (False, [0, 1, "retry", 0, 1, 2, 3])]
+)
+def test_snooze_keeps_output_of_job_that_has_saved_its_progress(app, jobs, saves, events):
+    @app.job
+    def count() -> None:
+        job = raftq.current_job()
+        for number in range(job.progress or 0, 4):
+            if number == 2 and job.task.claims == 1:
+                raise raftq.Snooze(0)
+            emit(number)
+            if saves:
+                job.progress = number + 1
+
+    handle = count.enqueue()
+    jobs.advance()
+    assert seen(handle) == [*events, "end finished"]
+
+
+@pytest.mark.parametrize("kind", ["job", "step", "step with undo"])
+@pytest.mark.parametrize("cancel_at", [0, 21, 29])
+def test_cancel_reaches_emitting_function_within_a_second(app, log, kind, cancel_at):
+    async def talk() -> None:
+        source = raftq.current_job() if kind == "job" else raftq.current_step()
+        for number in range(60):
+            source.emit(number)
+            log.append(source.is_cancelled)
+            await asyncio.sleep(0.05)
+
+    async def undo(result) -> None:
+        log.append(result)
+
+    async def order(flow) -> None:
+        await flow.options(undo=undo if "undo" in kind else None).step(talk)
+
+    function = app.job(talk) if kind == "job" else app.workflow(order)
+
+    async def run() -> None:
+        async with MemoryQueue(clock=_Clock()).async_client() as client:
+            id_ = (await client.modify(inserts=[function._prepare((), {})[1]])).inserted[0].id
+            async with serving(app.worker(client=client)):
+                await asyncio.sleep(0.05 * cancel_at + 0.01)
+                await client.cancel(id=id_)
+                await asyncio.sleep(5)
+            assert (await client.stream(id_))[-1].state == "cancelled"
+
+    _simulate(run())
+    assert cancel_at < log.count(False) < cancel_at + 15
+    assert len(log) == (61 if "undo" in kind else log.count(False))

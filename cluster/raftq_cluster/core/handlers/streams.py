@@ -2,9 +2,11 @@
 
 Only the holder emits. An emit says how many records its claim has added before, so a stream has no gaps and no
 duplicates, and the holder need not read it first. ``State.begin_attempt`` starts that count, and marks the retry of a job.
-The holder of a workflow marks the retries of its steps, because only it knows which of them run again.
+A job that its next claim continues prevents that with the mark ``keep``, which is no record, and starts the count again.
+The holder of a workflow marks its steps, because only it knows which of them run again or end without a result.
 
-A stream is never trimmed, so that a reader can resume anywhere. ``State.keep`` keeps it after the task's end.
+A stream keeps its newest ``MAX_STREAM_BYTES``, so no amount of earlier output fails a run. Trimming at each retry or restart
+instead would take the last chunks from readers that are only just behind. ``State.keep`` keeps it after the task's end.
 """
 
 from collections.abc import Container
@@ -13,13 +15,13 @@ from itertools import starmap
 from raftq.wire.names import MAX_STREAM_BYTES
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.task_logs import caller_of, failed_part, is_holder
-from raftq_cluster.core.log_records import MAIL_BYTES, OUTPUT, RETRY, LogRecord
-from raftq_cluster.core.outcomes import CLAIMED, EMIT, MISSING, POSITION, FailedPart, Refused
+from raftq_cluster.core.log_records import DISCARD, MAIL_BYTES, OUTPUT, RETRY, STREAM, LogRecord
+from raftq_cluster.core.outcomes import CLAIMED, EMIT, MISSING, POSITION, FailedPart
 from raftq_cluster.core.state import State
 
 
 def _count_of(emit: op.Emit) -> int:
-    return len(emit.chunks) + (1 if emit.retry else 0)
+    return len(emit.chunks) + (1 if emit.mark in (RETRY, DISCARD) else 0)
 
 
 def bytes_of(emit: op.Emit) -> int:
@@ -48,27 +50,14 @@ def failures(state: State, operation: op.Modify, hidden: Container[str]) -> list
     return failed
 
 
-def refusal(state: State, operation: op.Modify) -> Refused | None:
-    """Refuse emits that exceed the limit of a stream. Marks have as much again, so that a step can still be retried."""
-    sizes: dict[str, int] = {}
-    for emit in starmap(op.Emit, op.more_of(operation).emits):
-        size_bytes = sizes.get(emit.id, state.logs_of(emit.id).stream_bytes) + bytes_of(emit)
-        sizes[emit.id] = size_bytes
-        if size_bytes > MAX_STREAM_BYTES * (1 if emit.chunks else 2):
-            detail = (
-                f"the stream of {emit.id} would have {size_bytes} bytes,"
-                f" and max_stream_bytes is {MAX_STREAM_BYTES}"
-            )
-            return Refused(
-                "too_large", detail, limit_name="max_stream_bytes", limit=MAX_STREAM_BYTES
-            )
-    return None
-
-
 def write(state: State, operation: op.Modify) -> None:
     """Apply the emits. Call this before the other parts, which may end their tasks."""
     for emit in starmap(op.Emit, op.more_of(operation).emits):
-        records = [LogRecord(RETRY, state.now_ms, name=emit.step)] if emit.retry else []
+        task, is_marked = state.tasks[emit.id], emit.mark in (RETRY, DISCARD)
+        records = [LogRecord(emit.mark, state.now_ms, name=emit.step)] if is_marked else []
         records += [LogRecord(OUTPUT, state.now_ms, chunk, emit.step) for chunk in emit.chunks]
         if records:
-            state.append_records(state.tasks[emit.id], records)
+            state.append_records(task, records)
+            state.trim_log(task, STREAM, state.logs_of(task.id).start_of_newest(MAX_STREAM_BYTES))
+        if emit.mark == "keep":
+            state.begin_attempt(task, is_retry=False)

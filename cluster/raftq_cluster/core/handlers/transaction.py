@@ -342,7 +342,7 @@ def _refusal_of_effects(state: State, checked: _Checked) -> Refused | None:
     operation, keys = checked.operation, checked.keys
     refused = None if checked.is_plain else mail.refusal(state, operation.changes)
     if refused is None and operation.more:
-        refused = streams.refusal(state, operation) or mail.receipts_refusal(state, operation)
+        refused = mail.receipts_refusal(state, operation)
         refused = refused or mail.backlog_refusal(state, operation, checked.recipients)
     if refused is None and state.logs:
         refused = live_workflows.refusal(state, operation, checked.cancellations)

@@ -14,7 +14,7 @@ one requires a new log format, and they format names with ``!a``, which does not
 from collections.abc import Callable, Iterable
 
 from raftq_cluster.core.field_types import WORKFLOW, is_suspended
-from raftq_cluster.core.log_records import count_valid
+from raftq_cluster.core.log_records import INBOX, JOURNAL, STREAM, count_valid
 from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots import snapshot
@@ -205,7 +205,7 @@ class RecordLoader:
         return task
 
     def _begin_logs(self, record: Record) -> None:
-        _, id_, status, cancel_end, journal_start, inbox_start, attempt_start, only_signals = record
+        _, id_, status, cancel_end, *starts, attempt_start, only_signals = record
         state, task = self._state, self._owner_of(record)
         if id_ in state.logs:
             raise MachineError(f"the logs of {id_!a} are duplicated or out of order")
@@ -213,8 +213,10 @@ class RecordLoader:
         state.write_status(task, logs, status)
         logs.set_only_signals(only_signals)
         logs.cancel_end, logs.attempt_start = cancel_end, attempt_start
-        for log, start in ((logs.journal, journal_start), (logs.inbox, inbox_start)):
-            log.start = log.tail_start = log.end = start
+        for name, start in zip((JOURNAL, INBOX, STREAM), starts, strict=True):
+            if start:
+                log = logs.open_log(name)
+                log.start = log.tail_start = log.end = start
         state.count_logs(task, logs, 1)
 
     def _load_log_records(self, record: Record) -> None:

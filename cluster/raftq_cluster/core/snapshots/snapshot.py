@@ -106,9 +106,9 @@ RECORDS: Final[Mapping[int, Any]] = {
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
-    # the task's id, its status, ``TaskLogs.cancel_end``, the starts of the journal and the inbox, ``attempt_start``,
+    # the task's id, its status, ``TaskLogs.cancel_end``, the starts of its three logs, ``attempt_start``,
     # ``only_signals``
-    LOGS: tuple[str, bytes, Count, Count, Count, Count, tuple[str, ...] | None],
+    LOGS: tuple[str, bytes, Count, Count, Count, Count, Count, tuple[str, ...] | None],
     # the task's id, the log, the position of the first record and after the last one, the records
     CHUNK: tuple[str, LogName, Count, Count, Value],
     TAIL: tuple[str, LogName, Count, Count, bytes],
@@ -283,6 +283,7 @@ def records_of_logs(logs: SavedLogs) -> Iterator[Record]:
         logs.cancel_end,
         logs.journal.start,
         logs.inbox.start,
+        logs.stream.start,
         logs.attempt_start,
         logs.only_signals,
     )

@@ -217,9 +217,20 @@ class TaskLogs:
         self.stored_bytes += 0 if isinstance(value, bytes) else len(value)
         return chunk
 
+    def start_of_newest(self, min_bytes: int) -> int:
+        """Return the last boundary of a chunk after which the stream has ``min_bytes``, or else its start."""
+        size_bytes = self.stream_bytes
+        for chunk in self.stream.chunks:
+            size_bytes -= len(chunk.value)
+            if size_bytes < min_bytes:
+                return chunk.start
+        return self.stream.tail_start
+
     def trim(self, log: Log, position: int) -> None:
         """Drop the records before ``position``, which must be from ``log.start`` to ``log.end``."""
-        self.size_bytes -= log.bytes_before(position)
+        freed_bytes = log.bytes_before(position)
+        self.size_bytes -= freed_bytes
+        self.stream_bytes -= freed_bytes if log is self.stream else 0
         count = log.index_of(position)
         for chunk in log.chunks[:count]:
             self.stored_bytes -= 0 if isinstance(chunk.value, bytes) else len(chunk.value)

@@ -29,6 +29,7 @@ class Output extends HTMLElement {
       const events = document.hidden ? undefined : await this.next(source)
       if (this.source !== source) break
       for (const event of events ?? []) add(source.parts, event)
+      source.isTruncated ||= events?.[0]?.type === 'truncated'
       if (events?.length) this.render()
       if (events && (events.length ? events.at(-1).type === 'end' : !isRunning)) source.readVersion = version
       delay = events?.length ? MIN_DELAY_MS : Math.min(MAX_DELAY_MS, 1.5 * delay)
@@ -51,16 +52,17 @@ class Output extends HTMLElement {
   }
 
   render() {
-    const { parts, steps = [], isRunning } = this.source
+    const { parts, steps = [], isRunning, isTruncated } = this.source
     if (!parts.size) return
     const box = this.querySelector('.output')
     const isAtEnd = !box || box.scrollHeight - box.scrollTop - box.clientHeight < 24
     const omitted = parts.size > MAX_STEPS && `the last ${MAX_STEPS} of ${exact(parts.size)} steps`
-    render(this, section('Output', [isRunning && 'live', omitted].filter(Boolean).join(', '), html`
-      <div class="output call" tabindex="0">${[...parts].slice(-MAX_STEPS).map(([step, { text, at, retries, isCut }]) => html`
+    render(this, section('Output', [isRunning && 'live', omitted, isTruncated && 'the beginning is no longer kept'].filter(Boolean).join(', '), html`
+      <div class="output call" tabindex="0">${[...parts].slice(-MAX_STEPS).map(([step, { text, at, retries, isCut, isVoid }]) => html`
         <p class="note">${[
           step && titleOf(step, at, steps),
           retries > 0 && `discarded the output of ${retries === 1 ? 'an earlier attempt' : `${retries} earlier attempts`}`,
+          isVoid && 'its result is not used',
           isCut && 'only the end is shown',
         ].filter(Boolean).join(' · ')}</p><pre>${text}</pre>`)}</div>`))
     if (isAtEnd) this.querySelector('.output').scrollTop = this.querySelector('.output').scrollHeight
@@ -77,6 +79,8 @@ function titleOf(label, at, steps) {
 function add(parts, { type, at, step = '', value = null }) {
   const part = parts.get(step)
   if (type === 'retry' && part?.text) parts.set(step, { text: '', at, retries: part.retries + 1 })
+  if (type === 'discard' && part) part.isVoid = true
+  if (type === 'truncated') parts.clear()
   if (type !== 'chunk') return
   const { text: before = '', retries = 0, isCut = false } = part ?? {}
   const text = before + (typeof value === 'string' ? value : `${/[^\n]/.test(before.slice(-1)) ? '\n' : ''}${JSON.stringify(value)}\n`)

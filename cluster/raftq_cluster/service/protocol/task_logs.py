@@ -51,7 +51,7 @@ def _emits_of(documents: list[wire.Emit], fmt: Format) -> list[op.Emit]:
         chunks = [_json_of(chunk, fmt, field) for chunk in emit.chunks]
         for chunk in chunks:
             check_payload(chunk, field)
-        emits.append(op.Emit(emit.id, emit.claims, emit.offset, chunks, emit.step, emit.retry))
+        emits.append(op.Emit(emit.id, emit.claims, emit.offset, chunks, emit.step, emit.mark))
     return emits
 
 
