@@ -1,56 +1,17 @@
 """A web page that streams the answer of a pydantic-ai agent, and asks for approval. The agent runs as a workflow."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from typing import Annotated
 from unittest import mock
 
 from fastapi import Body, FastAPI, Header, HTTPException
 from fastapi.responses import HTMLResponse, StreamingResponse
-from pydantic_ai import Agent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta, durable_exec
+from pydantic_ai import Agent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 import raftq
+from raftq.adapters.pydantic_ai import RaftqDurability
 from raftq.testing import InMemoryApp
-
-# --- the adapter: copy it as it is --------------------------------------------------------------
-
-current_flow = ContextVar[raftq.AsyncFlow | None]("flow", default=None)
-
-
-async def call(body: Callable[[], Awaitable[object]]) -> object:
-    return await body()
-
-
-def is_retryable(error: Exception) -> bool:
-    return not durable_exec.is_non_retryable(error)
-
-
-class Steps(durable_exec.JournalCallableOperationBackend):
-    async def execute(self, *, name, body, **_):
-        return await current_flow.get().options(name=name, retry_if=is_retryable).step(call, body)
-
-
-class RaftqDurability(durable_exec.BaseDurabilityCapability):
-    engine_spec = durable_exec.DurabilityEngineSpec(
-        engine_name="raftq",
-        durable_unit_noun="step",
-        durable_container_noun="workflow",
-        codec=durable_exec.JSON_CODEC,
-        thread_wakeable_loop=False,
-    )
-
-    @property
-    def in_durable_context(self):
-        return current_flow.get() is not None
-
-    def get_durable_operation_backend(self):
-        config = durable_exec.RoleBasedOperationConfig(
-            model=None, event=None, capability=None, tool=None
-        )
-        return Steps(agent_name=self.name, config=config)
-
 
 # --- the agent ----------------------------------------------------------------------------------
 
@@ -99,7 +60,6 @@ async def announce(phase: str) -> None:
 
 @app.workflow(keep="30d", attempts=5)
 async def answer(flow: raftq.AsyncFlow, question: str) -> str | None:
-    current_flow.set(flow)
     draft = (await support.run(question)).output
     flow.progress = {"draft": draft}  # for the dashboard's approval dialog
     await flow.step(announce, "waiting for approval")
@@ -196,7 +156,8 @@ PAGE = """<!doctype html>
     source.onmessage = ({ data }) => {
       const event = JSON.parse(data)
       if (event.type === 'chunk') chunks.push(event)
-      if (event.type === 'retry') chunks = chunks.filter(({ step }) => step !== event.step)
+      if (['retry', 'discard'].includes(event.type)) chunks = chunks.filter(({ step }) => step !== event.step)
+      if (event.type === 'truncated') chunks = []
       if (event.type === 'end') source.close()
       show(chunks, event.state === 'finished' ? undefined : event.state)
     }

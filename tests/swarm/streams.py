@@ -94,7 +94,7 @@ class StreamChecker:
             if is_claimed and self._in_claim.pop(task, 0) and not machine.has_journal(task):
                 records.append(LogRecord(RETRY, machine.now_ms))
             found = list(read(machine, task.id, STREAM).records)
-            if sum(len(encode(record)) for record in found) >= streams.MAX_STREAM_BYTES:
+            if sum(len(encode(record)) for record in found) >= vars(streams)["MAX_STREAM_BYTES"]:
                 del records[: -len(found)]
             require(found == records, "a stream has other records", task.row(), found, records)
             if not isinstance(outcome, Refused):

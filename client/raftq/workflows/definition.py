@@ -30,7 +30,7 @@ from raftq.worker.signatures import annotations_of, signature_of
 from raftq.worker.worker import Worker
 from raftq.workflows.compatibility import CodeChanged, refuse_started_job
 from raftq.workflows.determinism import warn_about_nondeterminism
-from raftq.workflows.flow import AsyncFlow
+from raftq.workflows.flow import AsyncFlow, running_flow
 from raftq.workflows.handles import WorkflowHandle
 from raftq.workflows.machine import Machine
 from raftq.workflows.replay_cache import ReplayCache
@@ -174,7 +174,8 @@ class Workflow(JobFunction[P, R_co]):
         async def begin() -> dict[str, Any]:
             in_workflow_body.set(True)
             if is_async_function(self.function):
-                result = await self.function(AsyncFlow(machine, self), *args, **kwargs)
+                running_flow.set(AsyncFlow(machine, self))
+                result = await self.function(running_flow.get(), *args, **kwargs)
             else:
                 thread = BodyThread(machine)
                 flow = Flow(machine, self, thread)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from copy import copy, deepcopy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -177,8 +178,7 @@ class BaseFlow:
     def _check_caller(self) -> None:
         if not self._machine.loop.is_running():
             raise MisuseError("only the body of a workflow can use its flow; a step cannot")
-        if self._machine.loop.is_closed():
-            raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
+        self._machine.loop.check_open()
 
     @property
     def random(self) -> Random:
@@ -519,6 +519,8 @@ class AsyncFlow(BaseFlow):
         return machine.placeholder(purpose) if machine.is_replaying else None
 
 
+running_flow: Final = ContextVar[AsyncFlow | None]("raftq_flow", default=None)
+"""Set in the body of an ``async def`` workflow, for adapters."""
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 

@@ -12,11 +12,12 @@ import math
 import sys
 from asyncio import _enter_task, _get_running_loop, _leave_task, _set_running_loop
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from itertools import count
 from typing import Any, Final, NoReturn, cast
+from weakref import WeakKeyDictionary
 
 from raftq.errors import MisuseError
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
@@ -29,6 +30,13 @@ _AS_COMPLETED_DEPTH: Final = 4
 _END_OF_SLEEP: Final = "_set_result_unless_cancelled"  # the callback of ``asyncio.sleep``
 
 _log = logging.getLogger("raftq.worker")
+
+
+class _Unwind(BaseException):
+    """Replaces GeneratorExit in a body that uses async generators.
+
+    Before Python 3.13, GeneratorExit does not reach into one. And one that gets it may just return, so its consumer goes on.
+    """
 
 
 class _Ordered(asyncio.Future[Any]):
@@ -69,8 +77,7 @@ class _Ordered(asyncio.Future[Any]):
         return super().result()
 
     def __await__(self) -> Generator[Any, None, Any]:
-        if self.get_loop().is_closed():
-            raise GeneratorExit  # a ``finally`` block runs, which must end now
+        cast(BodyLoop, self.get_loop()).check_open()
         self._observers += self.done()
         return super().__await__()
 
@@ -89,7 +96,8 @@ class OrderedTask(_Ordered, asyncio.Task[Any]):
 
     def __init__(self, coroutine: Any, loop: "BodyLoop", name: Any, context: Any) -> None:
         self._serial = next(loop.serials)
-        super().__init__(coroutine, loop=loop, name=name, context=context)
+        self.context: Context = copy_context() if context is None else context
+        super().__init__(coroutine, loop=loop, name=name, context=self.context)
         self._track_end()
 
     def _track_end(self) -> None:
@@ -111,8 +119,10 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         """The unfinished tasks. The references are strong, so that the garbage collector decides nothing."""
         self._ready: deque[asyncio.Handle] = deque()
         self._ended: list[tuple[_Ordered, Any]] = []  # for ``call_in_order_of_end``
+        self._generators = WeakKeyDictionary[AsyncGenerator[Any, Any], Any]()  # with their tasks
         self._start_timer = start_timer
         self._is_closed = False
+        self._exit: type[BaseException] = GeneratorExit
 
     def run(self, function: Callable[..., object], *args: object) -> None:
         """Call a function on this loop, and then all callbacks that become ready. Another loop may be running."""
@@ -123,7 +133,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         if outer is not None and caller is not None:
             _leave_task(outer, caller)
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(None, None)  # or the outer loop would finalize the body's generators
+        sys.set_asyncgen_hooks(self._note_generator, None)  # or the outer loop would finalize them
         _set_running_loop(self)
         try:
             function(*args)
@@ -133,6 +143,10 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             sys.set_asyncgen_hooks(*hooks)
             if outer is not None and caller is not None:
                 _enter_task(outer, caller)
+
+    def _note_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if isinstance(task := asyncio.current_task(self), OrderedTask):
+            self._generators[generator], self._exit = task, _Unwind
 
     def _run_ready(self) -> None:
         for _ in range(MAX_CALLBACKS):
@@ -159,10 +173,22 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         self._is_closed = True
         for task in list(self.tasks):
             coroutine: Any = task.get_coro()
+            self.run(self._unwind, task, coroutine.throw, self._exit)
+        for generator, task in list(self._generators.items()):
+            self.run(self._unwind, task, generator.aclose().send, None)
+
+    def _unwind(self, task: Any, resume: Callable[[Any], object], value: object) -> None:
+        """End a coroutine in its task and context, which cancel scopes and context variables insist on."""
+        _enter_task(self, task)
+        with suppress(BaseException):
             for _ in range(_CLOSE_TRIES):
-                with suppress(BaseException):
-                    self.run(coroutine.close)
-                    break
+                task.context.run(resume, value)
+        _leave_task(self, task)
+
+    def check_open(self) -> None:
+        """End a ``finally`` block that runs because the workflow leaves this worker."""
+        if self._is_closed:
+            raise self._exit
 
     # --- for asyncio ----------------------------------------------------------------------------
 

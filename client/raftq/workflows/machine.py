@@ -110,8 +110,7 @@ class Command(OrderedFuture):
         self, machine: "Machine", row: Row, action: Any = None, decode: Decode | None = None
     ) -> None:
         super().__init__(machine.loop, is_optional=is_optional(row))
-        if machine.loop.is_closed():
-            raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
+        machine.loop.check_open()
         self.row, self.kind, self.action, self.decode = row, row.kind, action, decode
         self.asked_at = machine.event_count
         self._machine = machine
@@ -259,10 +258,10 @@ class Machine:
         if command is None and is_optional(row):
             return self.placeholder(row.digest)
         if command is None:
-            number = self.command_count + 1
-            raise CodeChanged(
-                f"step {number} was {describe(row)}, but now {self._describe_state()}"
-            )
+            text = f"step {self.command_count + 1} was {describe(row)}, but now {self._describe_state()}"
+            if row.name and any(it.row.name == row.name for it in self.pending):
+                text += "; if the code is unchanged, these arguments differ at each replay"
+            raise CodeChanged(text)
         return command
 
     def _cancelled_after_fork_point(self, row: Row) -> Command | None:

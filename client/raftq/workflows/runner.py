@@ -266,8 +266,7 @@ class Runner:
             now_ms, events = await self._collect()
             mail_count = sum(each.is_mail for each in events)
             fed = self._feed(now_ms, self._within_limits(now_ms, events))
-            if machine.discarded:
-                await self._discard_output()
+            await self._discard_output()
             self._journal.only_signals = machine.accepted_signals()
             expects_mail = self._expects_mail(mail_count)
             if fed and not expects_mail and self._is_last_entry(now_ms):
@@ -297,6 +296,8 @@ class Runner:
 
     async def _discard_output(self) -> None:
         """The marks precede the entry with their cause, so that no crash loses them."""
+        if not self._machine.discarded:
+            return
         writer, numbers = self._context._stream_writer(), self._machine.discarded
         steps, self._machine.discarded = [*map(self._journal.step_in_stream, numbers)], []
         if not self._journal.has_stream:

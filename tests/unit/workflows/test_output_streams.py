@@ -362,7 +362,7 @@ def test_cancel_reaches_emitting_function_within_a_second(app, log, kind, cancel
         for number in range(60):
             source.emit(number)
             log.append(source.is_cancelled)
-            await asyncio.sleep(0.05)
+            await asyncio.get_running_loop().advance(0.05)
 
     async def undo(result) -> None:
         log.append(result)
@@ -376,9 +376,9 @@ def test_cancel_reaches_emitting_function_within_a_second(app, log, kind, cancel
         async with MemoryQueue(clock=_Clock()).async_client() as client:
             id_ = (await client.modify(inserts=[function._prepare((), {})[1]])).inserted[0].id
             async with serving(app.worker(client=client)):
-                await asyncio.sleep(0.05 * cancel_at + 0.01)
+                await asyncio.get_running_loop().advance(0.05 * cancel_at + 0.01)
                 await client.cancel(id=id_)
-                await asyncio.sleep(5)
+                await asyncio.get_running_loop().advance(5)
             assert (await client.stream(id_))[-1].state == "cancelled"
 
     _simulate(run())

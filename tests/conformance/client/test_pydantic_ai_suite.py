@@ -1,19 +1,16 @@
-"""The adapter in ``docs/examples/agent.py`` passes pydantic-ai's conformance suite for durable execution."""
+"""``RaftqDurability`` passes pydantic-ai's conformance suite for durable execution."""
 
-import runpy
 from typing import Any
 
 import pytest
 from pydantic_ai import Agent
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
-from tests.support.processes.node import REPOSITORY
 
 import raftq
+from raftq.adapters.pydantic_ai import RaftqDurability
 from raftq.testing import InMemoryApp
 
 pytestmark = [pytest.mark.slow]
-
-EXAMPLE = runpy.run_path(str(REPOSITORY / "docs" / "examples" / "agent.py"))
 
 
 class Engine:
@@ -28,7 +25,6 @@ class Engine:
 
         @app.workflow(attempts=1)
         async def converse(flow: raftq.AsyncFlow, prompt: str) -> None:
-            EXAMPLE["current_flow"].set(flow)
             try:
                 self._output = (await self._agent.run(prompt)).output
             except Exception as error:  # noqa: BLE001 - the suite checks it
@@ -38,7 +34,7 @@ class Engine:
         self._workflow = converse
 
     def durability(self) -> Any:
-        return EXAMPLE["RaftqDurability"]()
+        return RaftqDurability()
 
     async def run(self, agent: Agent[None, str], prompt: str) -> EngineRun:
         self._agent = agent
@@ -71,7 +67,8 @@ class TestRaftqDurability(DurableEngineSuite):
         return "asyncio"
 
     @pytest.fixture
-    def engine(self):
+    def engine(self, monkeypatch):
+        monkeypatch.setenv("PYDANTIC_AI_REQUIRE_CONFORMANCE_EXTRAS", "1")
         app = raftq.App("/agents")
         with InMemoryApp(app) as jobs:
             yield Engine(app, jobs)
