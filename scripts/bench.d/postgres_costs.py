@@ -25,13 +25,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import psycopg
 from postgres import ROOT, SERVER, own_figures
-from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import PostgresServer
 from tests.support.processes.cluster import until
 from tests.support.processes.node import NodeProcess, run_raftqd
 
 import raftq
+from local_cluster import SlowProxy
 from process_usage import PeakMemory, anonymous_bytes
 
 TASKS: Final = 60_000
@@ -40,15 +40,6 @@ BACKLOG_BYTES: Final = 100_000_000
 BATCH: Final = 20
 DELAY_S: Final = 0.06
 SOURCES: Final = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}  # selects the version
-
-
-class SlowProxy(CuttingProxy):
-    """Adds ``delay_s`` to each round trip."""
-
-    delay_s = 0.0
-
-    async def _pass(self, writer: asyncio.StreamWriter, piece: bytes) -> None:
-        asyncio.get_running_loop().call_later(self.delay_s / 2, writer.write, piece)
 
 
 def new_node(folder: Path, dsn: str, schema: str, *flags: str) -> NodeProcess:

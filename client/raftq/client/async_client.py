@@ -414,12 +414,16 @@ class AsyncClient:
         journal: int | None = None,
         inbox: int | None = None,
         wait: Duration = 0,
+        version: int | None = None,
     ) -> LogsReply:
         """Return a page of a task's journal and of its inbox, each from the given position on, and its status.
 
         Without a position, the page has only the ``start`` and ``end`` of that log. A page is limited in bytes: if
         ``position + len(records)`` is less than its ``end``, continue there. With ``wait``, wait until one of these
         logs does not end at its position, or the task has ended or is dead-lettered.
+
+        A node that has the task at ``version`` responds without contacting the leader. The page may then lack records
+        that were added since the task got that version.
 
         Raises:
             NotFound: there is no task with this id.
@@ -428,6 +432,7 @@ class AsyncClient:
             id=id,
             journal=UNSET if journal is None else journal,
             inbox=UNSET if inbox is None else inbox,
+            version=UNSET if version is None else version,
         )
 
         def has_news(logs: LogsReply) -> bool:

@@ -70,6 +70,10 @@ class Channel(Protocol):
         """
         ...
 
+    def disconnect_if_idle(self) -> None:
+        """Give up the connection unless a call uses it."""
+        ...
+
     async def close(self) -> None:
         """Close the connection; calls in flight fail. Idempotent."""
         ...

@@ -1,11 +1,16 @@
-"""Find out to which cluster the node at each address belongs.
+"""Find out to which cluster the node at each address belongs, and which node leads it.
 
 An idempotency key protects a call only within one cluster. If a URL names nodes of two clusters by mistake, the client
 must not retry a call of one cluster in the other, otherwise both apply it.
+
+A follower forwards each call to the leader, which doubles the round trips between nodes. So a client that stays in use
+looks for the leader among its addresses. It does so at random times, so that a new leader gets its clients gradually.
 """
 
 import asyncio
 import logging
+import math
+import random
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -19,6 +24,9 @@ from raftq.wire.membership import ClusterReply
 TIMEOUT_S: Final = 3.0
 # If a node has not told its id after this time, the others are asked too, and the call goes to one that responds.
 HEAD_START_S: Final = 0.5
+# The mean time until a client that has begun at a follower looks for the leader, and the mean time between later searches.
+FIRST_SEARCH_S: Final = 0.2
+SEARCH_S: Final = 30.0
 
 _log: Final = logging.getLogger("raftq.client")
 
@@ -46,6 +54,8 @@ class ClusterIds:
         self._nodes = [Node(channel.name, "") for channel in channels]  # outlive a lost connection
         self._requests: dict[int, asyncio.Task[ConnectionLost | None]] = {}
         self._has_warned = False
+        self._views: dict[int, ClusterReply] = {}  # the last response of each node
+        self.search_at = math.inf  # when ``find_leader`` is due
 
     def last_known(self, index: int) -> Node:
         """Return the address and the last known cluster id of the channel with this index."""
@@ -73,6 +83,30 @@ class ClusterIds:
                 f"The call was not retried at {node.address}, because that node belongs to cluster {node.cluster_id}, and"
                 f" {first.address} to cluster {first.cluster_id}: name the nodes of one cluster in the URL"
             )
+
+    async def find_leader(self, current: int) -> int:
+        """Return the index of the node that leads according to both itself and the ``current`` one, or else ``current``."""
+        self._schedule_search(SEARCH_S)
+        view = await self._ask(current)
+        if view is None or view.leader in ("", view.node):
+            return current
+        for index in range(len(self._channels)):
+            other = None if index == current else await self._ask(index)
+            if (
+                other
+                and other.cluster_id == view.cluster_id
+                and other.node == other.leader == view.leader
+            ):
+                return index
+        return current
+
+    async def _ask(self, index: int) -> ClusterReply | None:
+        self._views.pop(index, None)
+        await asyncio.shield(self._request(index))
+        return self._views.get(index)
+
+    def _schedule_search(self, mean_s: float) -> None:
+        self.search_at = monotonic() + mean_s * random.uniform(0.5, 1.5)  # noqa: S311 - jitter
 
     async def close(self) -> None:
         """Wait for the pending requests. Close the channels first, because that ends the requests."""
@@ -116,12 +150,17 @@ class ClusterIds:
         channel = self._channels[index]
         try:
             _, answer = await channel.send("cluster", b"{}", TIMEOUT_S)
-            cluster_id = decode(answer, ClusterReply, "json").cluster_id
+            view = self._views[index] = decode(answer, ClusterReply, "json")
+            cluster_id = view.cluster_id
+            if view.backend == "raft" and self.search_at == math.inf:
+                self._schedule_search(SEARCH_S if view.leader == view.node else FIRST_SEARCH_S)
         except ConnectionLost as error:
             error.maybe_applied = False  # the caller's own request was not sent yet
             return error
         except (RaftqError, MalformedError):
-            cluster_id = ""  # if the problem persists, the caller's own request will report it
+            cluster_id = (
+                channel.cluster_id or ""
+            )  # the caller's own request will report a lasting problem
         channel.cluster_id = cluster_id
         self._nodes[index] = node = Node(channel.name, cluster_id)
         self._warn_if_mixed(node)

@@ -26,7 +26,7 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.cluster_ids import ClusterIds, Node
 from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.transport.failed_attempts import FailedAttempts, is_node_specific
-from raftq.wire.documents import Document
+from raftq.wire.documents import ClaimRequest, Document, ForgetRequest
 from raftq.wire.formats import MalformedError, decode, encode
 
 R = TypeVar("R")
@@ -70,6 +70,10 @@ class Failover:
         # Calls of unknown outcome: idempotency key -> the first node that got the call, and when the key expires.
         self._unknown_calls: OrderedDict[str, tuple[Node, float]] = OrderedDict()
         self._current = 0  # the position in ``_channels`` of the node that gets the next attempt
+        self._moving: asyncio.Task[None] | None = None  # to the leader
+        self._claims: dict[
+            str, int
+        ] = {}  # the key of a claim in flight -> its node, where a ``forget`` ends its wait
         self._timeouts = timeouts or Timeouts()
         self._max_body_bytes = max_body_bytes
         self._is_closed = False
@@ -90,12 +94,19 @@ class Failover:
         # None until an attempt has failed, in this call or in an earlier call with the same idempotency key.
         failures = self._earlier_attempts(document, began_at) if self._unknown_calls else None
         try_s = self._timeouts.try_s + wait_s
+        if self._clusters is not None and began_at >= self._clusters.search_at:
+            await self._begin_move(self._clusters)
+        claim_key = document.idempotency_key if isinstance(document, ClaimRequest) else ""
         while True:
             position = self._current
+            if claim_key:
+                self._claims[claim_key] = position
+            elif failures is None and isinstance(document, ForgetRequest):
+                position = self._claims.get(document.keys[0], position)
             try:
                 # Learn the cluster of a new connection. For a retry, ``check`` also raises if that is another cluster.
                 if self._clusters is not None and (
-                    failures is not None or self._needs_cluster_id(position)
+                    failures is not None or self._channels[position].cluster_id is None
                 ):
                     first_node = None if failures is None else failures.first_node
                     await self._clusters.check(position, first_node, deadline - monotonic())
@@ -109,21 +120,39 @@ class Failover:
                 # The text protocol has the log index in the reply document, not in a header.
                 log_index = log_index or getattr(reply, "index", 0) or 0
                 return CallResult(log_index, reply, is_first_try=failures is None)
-            if failures is None:
-                failures = FailedAttempts(document, began_at)
-            node = self._clusters.last_known(position) if self._clusters else None
-            failures.add(last_error, node, position)
-            if not self._is_worth_retrying(last_error, failures):
-                raise self._final_error(failures, last_error)
-            try:
-                await enter_loop()  # the synchronous client makes its first attempt at the caller
-            except MisuseError:  # the client was closed during the call
-                raise self._final_error(failures, last_error) from None
-            if self._current == position:  # unless another call has already switched nodes
-                self._current = (position + 1) % len(self._channels)
+            finally:
+                self._claims.pop(claim_key, None)
+            failures = failures or FailedAttempts(document, began_at)
+            await self._fail_over(position, last_error, failures)
             await self._back_off_or_give_up(last_error, failures, deadline)
             if wait_s:
                 body, try_s = self._rest_of_wait(document, began_at + wait_s)
+
+    async def _fail_over(self, position: int, error: RaftqError, failures: FailedAttempts) -> None:
+        """Record a failed attempt, and switch to the next node. Raise the call's error if a retry is useless."""
+        failures.add(
+            error, self._clusters.last_known(position) if self._clusters else None, position
+        )
+        if not self._is_worth_retrying(error, failures):
+            raise self._final_error(failures, error)
+        try:
+            await enter_loop()  # the synchronous client makes its first attempt at the caller
+        except MisuseError:  # the client was closed during the call
+            raise self._final_error(failures, error) from None
+        if self._current == position:  # unless another call has already switched nodes
+            self._current = (position + 1) % len(self._channels)
+
+    async def _begin_move(self, clusters: ClusterIds) -> None:
+        await enter_loop()
+        if self._moving is None or self._moving.done():
+            self._moving = asyncio.create_task(self._move_to_leader(clusters, self._current))
+
+    async def _move_to_leader(self, clusters: ClusterIds, position: int) -> None:
+        leader = await clusters.find_leader(position)
+        if self._current == position:
+            self._current = leader
+            for other in set(range(len(self._channels))) - {leader}:
+                self._channels[other].disconnect_if_idle()  # a node's connections are limited
 
     def _rest_of_wait(self, document: Document, until: float) -> tuple[bytes, float]:
         """Return the body and the timeout for the retry of a long poll, which ends when the first attempt would have."""
@@ -138,6 +167,8 @@ class Failover:
             await channel.close()
         if self._clusters is not None:
             await self._clusters.close()
+        if self._moving is not None:
+            await asyncio.wait({self._moving})
 
     def _earlier_attempts(self, document: Document, began_at: float) -> FailedAttempts | None:
         """Return the failed attempts so far if the call retries an earlier call of unknown outcome, otherwise None."""
@@ -158,9 +189,6 @@ class Failover:
             if len(self._unknown_calls) > MAX_UNKNOWN_CALLS:
                 self._unknown_calls.popitem(last=False)
         return final_error
-
-    def _needs_cluster_id(self, position: int) -> bool:
-        return self._channels[position].cluster_id is None
 
     def _channel(self, position: int) -> Channel:
         if self._is_closed:

@@ -110,6 +110,9 @@ class HttpChannel:
         await enter_loop()
         return await self._pairing.send(verb, body, timeout_s)
 
+    def disconnect_if_idle(self) -> None:
+        """Do nothing, because idle connections expire."""
+
     async def _request(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
         spec = SPECS[verb]
         data: io.BytesIO | bytes | None = None

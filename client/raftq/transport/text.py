@@ -53,6 +53,7 @@ _REPLY_START: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a re
 _RECEIVE_BYTES: Final = 64 << 10
 _MAX_FIRST_BYTES: Final = 21  # enough to match _REPLY_START
 _SPEAKS_HTTP: Final = "the server speaks HTTP, not the text protocol (http:// for an HTTP port)"
+_IDLE: Final = "the connection was idle"
 _BAD_REQUEST_PREFIX: Final = "bad_request: "
 _NO_CREDENTIALS: Final = Credentials()
 
@@ -123,6 +124,11 @@ class TextChannel:
             # Reconnecting reads the token again, which may have been renewed.
             connection.abort_if_open("the node no longer accepts the token")
         raise error
+
+    def disconnect_if_idle(self) -> None:
+        """Give up the connection unless a call uses it."""
+        if self._connection is not None:
+            self._connection.abort_if_idle()
 
     async def close(self) -> None:
         """Close the connection."""
@@ -293,6 +299,10 @@ class _Connection(asyncio.BufferedProtocol):
         if not self.is_closed:
             self._abort(reason)
 
+    def abort_if_idle(self) -> None:
+        if not self._pending:
+            self.abort_if_open(_IDLE)
+
     def _enqueue(self, data: bytes, timeout_s: float) -> asyncio.Future[Reply]:
         """Queue a request for the next write. ``data`` must have been built with the next request id."""
         loop = self._loop
@@ -374,7 +384,8 @@ class _Connection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the calls in flight. Those that were not written yet are reported as certainly not applied."""
-        self._detector.note_failure()
+        if self._close_reason != _IDLE:
+            self._detector.note_failure()
         if exc is not None:
             self._close_reason = str(exc)
         if self._tls is not None and not self._has_replied:

@@ -8,7 +8,7 @@ from typing import Literal
 
 from msgspec import UNSET, Raw, UnsetType
 
-from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, WaitMs
+from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, Version, WaitMs
 
 EndState = Literal["finished", "failed", "cancelled"]
 RecordType = Literal["entry", "signal", "cancel", "outcome", "output", "retry", "discard"]
@@ -19,6 +19,9 @@ class LogsRequest(Document):
 
     With ``wait_ms``, the node responds when one of these logs does not end at its position, or the task has ended, is
     dead-lettered or is deleted, and otherwise after ``wait_ms``.
+
+    A node that has the task at ``version`` responds without contacting the leader. Pass it after a claim: you get all
+    records from before the claim, but may miss later ones.
     """
 
     id: Id
@@ -26,6 +29,7 @@ class LogsRequest(Document):
     inbox: Position | UnsetType = UNSET
     stream: Position | UnsetType = UNSET
     wait_ms: WaitMs = 0
+    version: Version | UnsetType = UNSET
 
 
 class LogRecord(Reply, omit_defaults=True):

@@ -1,6 +1,7 @@
 """Send the commits of a worker.
 
-Tasks that end while a commit is in progress are committed together in the next request.
+Tasks that end while a commit is in progress are committed together in the next request. That waits for the response
+only for a few milliseconds, so several requests are in flight on a slow network.
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
 with docs, depends, posts or keys is never merged, because that could change its outcome.
@@ -27,15 +28,17 @@ from raftq.worker.stats import WorkerStats
 
 # The maximum number of commits in one request. If all of them only delete their tasks, the limit is MAX_PARTS.
 MAX_MERGED_COMMITS: Final = 200
+MAX_IN_FLIGHT: Final = 16  # merged requests
+# The time between two of them, for each that is in flight. A burst would use up the limit, and make the next commit wait.
+SPACING_S: Final = 0.002
 RETRY: Final = Backoff(0.1, 5.0)  # between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
 # time, which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims", "emits")
+_FIELDS: Final = [field.name for field in fields(Modification)]
 _OMITTED_RESULT: Final = {"omitted": "the result exceeds the node's limit for a request"}
-_unmergeable_fields = attrgetter(
-    *[field.name for field in fields(Modification) if field.name not in _MERGEABLE]
-)
+_unmergeable_fields = attrgetter(*[name for name in _FIELDS if name not in _MERGEABLE])
 
 _log = logging.getLogger("raftq.worker")
 
@@ -64,7 +67,12 @@ class Committer:
         self._clock = clock
         self._stats = stats
         self._waiting: list[_Commit] = []
-        self._is_sending = False
+        self._is_scheduled = False  # whether ``_send_waiting`` is about to take a batch
+        self._in_flight: list[
+            set[str]
+        ] = []  # for each request, the tasks to whose journals it appends
+        self._sent_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
         self._running: set[asyncio.Task[None]] = set()
 
     def submit(
@@ -83,9 +91,8 @@ class Committer:
             self._spawn(self._send([commit]))
             return
         self._waiting.append(commit)
-        if not self._is_sending:
-            self._is_sending = True
-            self._spawn(self._send_waiting())
+        if self._timer is None:
+            self._schedule()
 
     def submit_waiting(
         self,
@@ -102,18 +109,44 @@ class Committer:
         self._running.add(running)
         running.add_done_callback(self._running.discard)
 
+    def _schedule(self) -> None:
+        """Begin the next request, or set the timer for it. The end of each request calls this again."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._is_scheduled or not self._waiting or len(self._in_flight) >= MAX_IN_FLIGHT:
+            return
+        left_s = self._sent_s + SPACING_S * len(self._in_flight) - self._clock.monotonic()
+        if self._in_flight and left_s > 0:
+            self._timer = asyncio.get_running_loop().call_later(max(left_s, 0.001), self._schedule)
+        else:
+            self._is_scheduled = True
+            self._spawn(self._send_waiting())
+
     async def _send_waiting(self) -> None:
-        """Send the waiting commits in batches, until none is left."""
+        """Send one batch of the waiting commits."""
+        await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
+        self._is_scheduled = False
+        batch = self._waiting[:MAX_PARTS]
+        parts = [it.operations for it in batch if isinstance(it.operations, Modification)]
+        changed = {change.id for part in parts for change in part.changes}
+        # An interrupted workflow does not wait for its append, which its release must not overtake.
+        if any(changed & appended for appended in self._in_flight):
+            return
+        if parts:
+            batch = batch[:MAX_MERGED_COMMITS]
+        del self._waiting[: len(batch)]
+        appended = {
+            getattr(it, "id", "") for part in parts for it in part.appends
+        }  # not checked yet
+        self._in_flight.append(appended)
+        self._sent_s = self._clock.monotonic()
+        self._schedule()
         try:
-            await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
-            while self._waiting:
-                batch = self._waiting[:MAX_PARTS]
-                if any(isinstance(commit.operations, Modification) for commit in batch):
-                    batch = batch[:MAX_MERGED_COMMITS]
-                del self._waiting[: len(batch)]
-                await self._send(batch)
+            await self._send(batch)
         finally:
-            self._is_sending = False
+            self._in_flight.remove(appended)
+        self._schedule()
 
     async def _send(self, commits: Sequence[_Commit]) -> None:
         """Send commits once. Retries run in the background, because later commits may free capacity for them."""
@@ -172,9 +205,7 @@ class Committer:
 
     async def _send_once(self, modification: Modification, key: str) -> Exception | None:
         """Send one request, with a new idempotency key if ``key`` is empty. Return the error, or None on success."""
-        arguments = {
-            field.name: getattr(modification, field.name) for field in fields(Modification)
-        }
+        arguments = {name: getattr(modification, name) for name in _FIELDS}
         token = WAITS_FOR_CAPACITY.set(False)  # waiting for capacity would delay the other commits
         try:
             await self._client.modify(**arguments, idempotency_key=key)
@@ -220,8 +251,7 @@ def _merge(commits: Sequence[_Commit]) -> Modification:
     if len(commits) == 1:
         return modifications[0]
     merged: dict[str, list[Any]] = {
-        field.name: [part for each in modifications for part in getattr(each, field.name)]
-        for field in fields(Modification)
+        name: [part for each in modifications for part in getattr(each, name)] for name in _FIELDS
     }
     merged["deletes"] += deletes
     return Modification(**merged)

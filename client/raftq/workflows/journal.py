@@ -144,7 +144,7 @@ class Journal:
     async def _read_from(self, position: int) -> tuple[list[Raw], list[LogRecord]]:
         client, task = self._services.client, self._task
         try:
-            logs = await self._read_logs(journal=position, inbox=0)
+            logs = await self._read_logs(journal=position, inbox=0, version=task.version)
             texts = await through_outages(
                 client, lambda: _texts_from(client, task.id, logs.journal)
             )

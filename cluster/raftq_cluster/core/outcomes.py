@@ -162,6 +162,7 @@ class LogsRead(NamedTuple):
     inbox: LogPage
     stream: LogPage
     ended_as: str
+    version: int
 
 
 class StatusRow(NamedTuple):

@@ -348,7 +348,10 @@ async def _logs(service: ServiceApi, document: task_logs.LogsRequest, fmt: Forma
     query = queries.Logs(
         document.id, journal, inbox, MAX_LOG_PAGE_BYTES, none_if_unset(document.stream)
     )
-    answer = await _long_poll(service, query, document, "logs", partial(_has_news, query))
+    is_local = document.version is not UNSET and not document.wait_ms
+    answer = await service.read(query, stale=True) if is_local else None
+    if answer is None or answer.value is None or answer.value.version != document.version:
+        answer = await _long_poll(service, query, document, "logs", partial(_has_news, query))
     if answer.value is None:
         raise Refusal("task_not_found", f"there is no task {document.id}", index=answer.index)
     chunks = [*answer.value.journal.chunks, *answer.value.inbox.chunks, *answer.value.stream.chunks]

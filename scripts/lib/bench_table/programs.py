@@ -84,7 +84,7 @@ PROGRAMS = (
         Listener.HTTP,
         nodes=3,
     ),
-    Program("three-wait", "long_poll.py"),
+    Program("round-trips", "round_trips.py", is_long=True, is_portable=True),
     Program("three-failover", "failover.py"),
     Program("five-failover", "failover.py", ("--nodes", "5")),
     Program("many-workers", "many_workers.py"),

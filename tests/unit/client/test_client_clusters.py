@@ -3,13 +3,22 @@
 import asyncio
 import json
 import socket
+from collections.abc import Callable
 
 import pytest
-from tests.support.client.scripted_node import Call, HangUp, cluster_document, scripted
+from tests.support.client.scripted_node import (
+    Call,
+    HangUp,
+    cluster_document,
+    reply_ok,
+    scripted,
+    well_behaved,
+)
 
 import raftq
 from raftq.errors import ConnectionLost
 from raftq.model.tasks import Modified
+from raftq.transport import cluster_ids
 from raftq.transport import failover as failover_module
 from raftq.transport.backoff import Backoff
 from raftq.transport.event_loop import monotonic
@@ -17,7 +26,7 @@ from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.http import HttpChannel
 from raftq.transport.text import TextChannel
 from raftq.transport.urls import parse_urls
-from raftq.wire.documents import ModifyRequest
+from raftq.wire.documents import ClaimRequest, ForgetRequest, ModifyRequest
 
 DONE = b'{"inserted":[],"changed":[]}'
 AT_ONCE = Backoff(0.0, 0.0)
@@ -53,6 +62,9 @@ class NodeOf:
         if isinstance(answer, Exception):
             raise answer
         return 1, answer
+
+    def disconnect_if_idle(self) -> None:
+        """Do nothing."""
 
     async def close(self) -> None:
         """Do nothing."""
@@ -182,4 +194,48 @@ async def test_failover_passes_silent_addresses_before_their_timeout(scheme, mon
         channel = TextChannel if scheme == "raftq" else HttpChannel
         client = failover(channel(address), channel(address), NodeOf("a", DONE))
         assert (await modify(client)).inserted == []
+        await client.close()
+
+
+def member(node: str, leader: str, cluster_id: str = "a") -> Callable[[Call], bytes | None]:
+    """Return the script of a node at which claims wait."""
+
+    def script(call: Call) -> bytes | None:
+        if call.verb == "cluster":
+            return reply_ok(call, cluster_document(cluster_id) | {"node": node, "leader": leader})
+        return None if call.verb == "claim" else well_behaved(call)
+
+    return script
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("script", "moves"),
+    [
+        (member("n2", "n2"), True),
+        (member("n2", "n3"), False),
+        (member("n2", "n2", "b"), False),
+        (hang_up, False),
+    ],
+)
+async def test_failover_moves_only_to_leader_and_ends_claim_where_it_waits(
+    monkeypatch, script, moves
+):
+    monkeypatch.setattr(cluster_ids, "FIRST_SEARCH_S", 0.0)
+    async with scripted(member("n1", "n2")) as first, scripted(script) as second:
+        first.cluster_id = second.cluster_id = None
+        channels = [TextChannel(*parse_urls(node.url)) for node in (first, second)]
+        client = Failover(channels)
+        await modify(client)
+        first.called.clear()
+        claim = ClaimRequest(queues=["q"], idempotency_key="c")
+        waiting = asyncio.create_task(client.call("claim", claim, object, timeout_s=30))
+        await first.called.wait()
+        await client._moving
+        await client.call("forget", ForgetRequest(keys=["c"]), object, timeout_s=30)
+        assert first.calls[-1].verb == "forget"
+        await modify(client)
+        assert (second if moves else first).calls[-1].verb == "modify"
+        assert (channels[1].cluster_id is not None) == moves  # whether it is still connected
+        waiting.cancel()
         await client.close()

@@ -9,6 +9,7 @@ from tests.support.virtual.raft_operations import put, take
 
 from free_ports import free_address
 from raftq.testing import ManualClock
+from raftq.wire.task_logs import LogsRequest
 from raftq_cluster.backends.api import BackendError, LongPoll, WorkerStatus
 from raftq_cluster.backends.raft import disk_watch
 from raftq_cluster.backends.raft.consensus.member import Consensus
@@ -24,7 +25,9 @@ from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.diagnostics.node_problems import node_problems
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
@@ -52,6 +55,17 @@ async def test_submit_lets_insert_overtake_only_long_poll(three):
         await three.do(leader, put(str(count), claim.queues[0]))
         _, (outcome,) = await claiming
         assert len(outcome.tasks) == count
+
+
+async def test_logs_asks_leader_unless_node_has_version(three):
+    name = three.follower()
+    await three.do(name, put("a"), take())
+    service = Service(three.backends[name])
+    three.running(name).engine.set_outage("no leader")
+    await call(service, VERBS["logs"], LogsRequest(id="a", version=1), "json")
+    for request in LogsRequest(id="a", version=2), LogsRequest(id="b", version=1):
+        with pytest.raises(Refusal, match="no leader"):
+            await call(service, VERBS["logs"], request, "json")
 
 
 async def test_acknowledged_write_is_visible_on_every_node(three):

@@ -2,11 +2,12 @@
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftq import Append, Delete, DependencyError, OutcomeUnknown, Overloaded, Post, TooLarge, Trim
-from raftq.model.tasks import Insert, Modification, Target
+from raftq.model.tasks import Change, Insert, Modification, Target
 from raftq.testing import ManualClock
 from raftq.wire.documents import DocInsert
 from raftq.worker import commits
@@ -154,3 +155,23 @@ async def test_committer_sends_docs_and_depends_unbatched(
         cluster.gate.release()
     await asyncio.gather(*(commit(committer, parts) for parts in alone))
     assert [count for count, _ in cluster.asked] == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("changed", "in_flight"), [("other", commits.MAX_IN_FLIGHT), ("flow", 1)])
+async def test_committer_pipelines_up_to_limit_but_keeps_change_behind_append(
+    clock: ManualClock, monkeypatch: pytest.MonkeyPatch, changed: str, in_flight: int
+) -> None:
+    gate = asyncio.Event()
+
+    async def modify(**_: Any) -> None:
+        await gate.wait()
+
+    client = AsyncMock(modify=AsyncMock(side_effect=modify))
+    committer, sending = Committer(client, clock, WorkerStats()), []
+    change = Modification(changes=[Change(id=changed, version=1)])
+    for parts in [Modification(appends=[Append("flow", 1, 0, 1)]), *[change] * 20]:
+        sending.append(asyncio.ensure_future(commit(committer, parts)))
+        await clock.advance(1)
+    assert client.modify.call_count == in_flight
+    gate.set()
+    await asyncio.gather(*sending)

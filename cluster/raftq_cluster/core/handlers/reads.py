@@ -255,7 +255,7 @@ def _logs(state: State, query: queries.Logs, _: int) -> LogsRead | None:
     stream = logs.page(logs.stream, query.stream, query.max_bytes)
     is_over = (task.has_ended() or task.is_dead_lettered()) and not task.is_held()
     ended_as = state_of(task.row(), state.now_ms) if is_over else ""
-    return LogsRead(task.queue.name, logs.status, journal, inbox, stream, ended_as)
+    return LogsRead(task.queue.name, logs.status, journal, inbox, stream, ended_as, task.version)
 
 
 def _statuses(state: State, query: queries.Statuses, _: int) -> list[StatusRow]:
