@@ -23,8 +23,10 @@ CONCURRENCY: Final = 256
 BATCH: Final = 1_000
 BATCHES: Final = int(sys.argv[1])
 SINGLES: Final = 30 * BATCHES
+CALLERS: Final = 32
+CALLS: Final = 5 * BATCHES  # of each
 STARTS: Final = 3 * BATCHES
-BACKLOG: Final = 1 + SINGLES + BATCH * BATCHES
+BACKLOG: Final = 1 + SINGLES + CALLERS * CALLS + BATCH * BATCHES
 PAUSE_S: Final = 0.02  # between two single jobs, so that all processes are idle
 SETTLE_S: Final = 1.0  # for the server to finish what the backlog has caused
 WORKER_S: Final = 300.0
@@ -95,9 +97,15 @@ async def calls_a_second(call: Callable[[], Awaitable[object]], times: int) -> f
 
 
 async def measure(library: Library) -> dict[str, float]:
+    async def call_concurrently() -> None:
+        await asyncio.gather(
+            *[calls_a_second(lambda: library.enqueue(0.0), CALLS) for _ in range(CALLERS)]
+        )
+
     await library.enqueue(0.0)  # connects
     figures = {
         "awaited_a_second": await calls_a_second(lambda: library.enqueue(0.0), SINGLES),
+        "concurrent_a_second": await calls_a_second(call_concurrently, 1) * CALLERS * CALLS,
         "batched_a_second": await calls_a_second(library.enqueue_batch, BATCHES) * BATCH,
     }
     worker = await asyncio.create_subprocess_exec(

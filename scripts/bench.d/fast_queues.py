@@ -25,6 +25,7 @@ QUANTITIES: Final = {
     "jobs_a_second": Quantity("1 async worker", "jobs/s"),
     "batched_a_second": Quantity("enqueue in batches", "jobs/s"),
     "awaited_a_second": Quantity("enqueue one at a time, with await", "jobs/s"),
+    "concurrent_a_second": Quantity("enqueue from 32 concurrent callers", "jobs/s"),
     "start_ms": Quantity("from enqueue to start", "ms"),
 }
 

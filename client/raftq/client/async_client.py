@@ -33,6 +33,7 @@ from raftq.model.tasks import (
     IndexedReply,
     Insert,
     Modified,
+    Receipts,
     Renewed,
     Target,
     Task,
@@ -1208,6 +1209,13 @@ class AsyncClient:
                 "modify", request, Modified, idempotency_key, matches_request
             )
         return complete_reply(modified, request, known or [None] * len(request.changes))
+
+    def _enqueue(self, inserts: Sequence[Insert], idempotency_key: str = "") -> Awaitable[Receipts]:
+        parts = [insert_document(insert, self._max_value_bytes) for insert in inserts]
+        request = documents.ModifyRequest(claimant=self.claimant, inserts=parts)
+        return self._calls.change(
+            "modify", request, Receipts, idempotency_key, lambda it: len(it.inserted) == len(parts)
+        )
 
     async def _release_unstarted(self, tasks: list[Task]) -> None:
         """Release the tasks that a claim got after its caller was cancelled."""

@@ -33,7 +33,7 @@ from raftq.model.values import encode_json, encode_value
 from raftq.platforms import register_at_fork
 from raftq.transport.api import CallResult, Transport
 from raftq.transport.clock import Clock
-from raftq.transport.event_loop import clients_loop, enter_loop
+from raftq.transport.event_loop import enter_loop, running_loop
 from raftq.wire import documents
 from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.events import EventsRequest
@@ -132,16 +132,20 @@ class Calls:
         answer = await self._transport.call(
             verb, document, reply_type, timeout_s=self._timeout_s, wait_s=wait_s
         )
-        with self._index_lock:
-            self.last_index = max(self.last_index, answer.log_index)
+        self.note_index(answer.log_index)
         if isinstance(answer.reply, IndexedReply):
             answer.reply.index = answer.log_index
         return answer
 
+    def note_index(self, index: int) -> None:
+        """Raise ``last_index``. Thread-safe."""
+        with self._index_lock:
+            self.last_index = max(self.last_index, index)
+
     async def reply(
         self, verb: str, document: documents.Document, reply_type: type[R], wait_s: float = 0.0
     ) -> R:
-        """Like :meth:`ask`, but return only the reply document."""
+        """Like :meth:`request`, but return only the reply document."""
         return (await self.request(verb, document, reply_type, wait_s)).reply
 
     async def wait(
@@ -265,7 +269,7 @@ class Calls:
         refuse_workflow_body()
         if self._misuse_reason:
             raise MisuseError(self._misuse_reason)
-        loop = clients_loop()
+        loop = running_loop()
         if loop is not None and loop is not self._loop:
             if self._loop is not None:
                 raise MisuseError("the client belongs to another event loop")

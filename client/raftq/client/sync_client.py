@@ -18,13 +18,14 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from raftq.client.async_client import TIMEOUT_S, AsyncClient
 from raftq.client.calls import refuse_workflow_body
+from raftq.client.loop_clients import LoopClients
 from raftq.errors import MisuseError
 from raftq.model.values import MAX_VALUE_BYTES
-from raftq.platforms import IS_POSIX, register_at_fork
+from raftq.platforms import register_at_fork
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
-from raftq.transport.event_loop import NeedsLoop, run_in_callers_loop, running_loop
+from raftq.transport.event_loop import running_loop
 from raftq.transport.factory import resolve_target
 from raftq.wire.durations import Duration
 
@@ -69,6 +70,10 @@ class Client:
         transport: Transport | None = None,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        target = None if transport else resolve_target(urls, credentials)
+        if target:  # later async clients must not follow a change of the environment
+            urls, credentials = list(map(str, target[0])), target[1]
+
         def open_async() -> AsyncClient:
             return AsyncClient(
                 urls,
@@ -82,13 +87,15 @@ class Client:
 
         self._open_async: Callable[[], AsyncClient] = open_async
         """Return a new async client with the same arguments, for use in your own event loop."""
-        self._destination: Final[object] = transport or resolve_target(urls, credentials)
+        self._destination: Final[object] = transport or target
         """The nodes and credentials. Clients with an equal ``destination`` can send each other's calls."""
         self._needs_loop = transport is not None  # a custom transport may need an event loop
         self._client = open_async()
         self._lock = threading.Lock()
         self._loop_thread: _LoopThread | None = None
-        self._async_calls: set[int] = set()  # in flight; by id, so that abandoned ones can be freed
+        self._loop_clients = LoopClients(open_async)
+        # aiohttp would time out while the caller blocks its loop.
+        self._is_text = target is not None and target[0][0].scheme.startswith("raftq")
         self._is_closed = False
         _clients.add(self)
 
@@ -126,6 +133,7 @@ class Client:
         with self._lock:
             self._is_closed = True
             loop_thread, self._loop_thread = self._loop_thread, None
+        self._loop_clients.close()
         if loop_thread is not None:
             loop_thread.stop()
 
@@ -170,22 +178,15 @@ class Client:
         return await asyncio.wrap_future(self._submit(start(self._client)))
 
     async def _acall(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`_call`, but wait for the response in the caller's event loop.
-
-        Concurrent calls go to the background thread, where they share writes and log entries. That is cheaper.
-        """
-        coroutine, in_flight = start(self._client), self._async_calls
-        # The default event loop of Windows cannot watch a socket.
-        starts_here = IS_POSIX and not (in_flight or self._needs_loop)
-        in_flight.add(id(coroutine))
+        """Like :meth:`_arun`, but with the client of the caller's loop. Not for a retry after ``OutcomeUnknown``."""
+        is_possible = self._is_text and not self._is_closed
+        client = await self._loop_clients.get(self._client.claimant) if is_possible else None
+        if client is None:
+            return await self._arun(start)
         try:
-            if starts_here:
-                result = await run_in_callers_loop(coroutine)
-                if not isinstance(result, NeedsLoop):
-                    return result
-            return await asyncio.wrap_future(self._submit(coroutine))
+            return await start(client)
         finally:
-            in_flight.discard(id(coroutine))
+            self._client._calls.note_index(client.last_index)
 
     def _submit(self, coroutine: Coroutine[Any, Any, R]) -> "Future[R]":
         """Schedule the coroutine in the background thread, which starts with the first call."""
@@ -205,8 +206,8 @@ class Client:
 
     def _after_fork_in_child(self) -> None:
         """Start over with a new async client, without touching the parent's thread and connections."""
-        _inherited.append((self._client, self._loop_thread, self._lock))
-        self._async_calls = set()
+        _inherited.append((self._client, self._loop_thread, self._loop_clients, self._lock))
+        self._loop_clients = LoopClients(self._open_async)
         self._lock = threading.Lock()
         self._loop_thread = None
         self._client = self._open_async()

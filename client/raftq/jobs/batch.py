@@ -192,9 +192,7 @@ class _Unsent:
         if not self._idempotency_key:  # a retry must be the same request
             await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
         try:
-            modified = await client.modify(
-                inserts=enqueue.inserts_of(prepared), idempotency_key=self._idempotency_key
-            )
+            modified = await client._enqueue(enqueue.inserts_of(prepared), self._idempotency_key)
         except OutcomeUnknown as error:
             self._idempotency_key = error.idempotency_key
             raise

@@ -13,7 +13,7 @@ from raftq.errors import DependencyError
 from raftq.jobs import job_state
 from raftq.jobs.handles import Job
 from raftq.jobs.job_state import JOB
-from raftq.model.tasks import Insert, Task
+from raftq.model.tasks import Insert, Receipt, Task
 from raftq.wire.documents import KeyRule
 
 PreparedJob: TypeAlias = tuple[Job[Any], Insert]
@@ -62,11 +62,11 @@ class PendingJobs:
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
     """Enqueue a job. If it is a duplicate, its handle becomes that of the existing job."""
     await look_up_dependencies(client, [job])
-    (task,) = (await client.modify(inserts=[resolved(job, insert)])).inserted
-    record_outcome(job, task)
+    (receipt,) = (await client._enqueue([resolved(job, insert)])).inserted
+    record_outcome(job, receipt)
 
 
-def record_outcome(job: Job[Any], inserted: Task) -> None:
+def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:
     """Update a handle from the response to its insert."""
     job._known_id, job.is_new = inserted.id, not inserted.duplicate
     for repeat in job._repeats:

@@ -362,6 +362,19 @@ class Modified(IndexedReply, kw_only=True):
     posted: list[Posted] = msgspec.field(default_factory=list)
 
 
+class Receipt(Struct, gc=False):
+    """What an enqueue needs of an inserted task. A whole ``Task`` is slow to build (``scripts/bench jobs``)."""
+
+    id: str
+    duplicate: bool = False
+
+
+class Receipts(IndexedReply, kw_only=True):
+    """The response to an enqueue."""
+
+    inserted: list[Receipt]
+
+
 class Renewed(IndexedReply, kw_only=True):
     """The new versions of the renewed tasks, and the tasks that are no longer held, each with the reason."""
 

@@ -2,19 +2,14 @@
 
 This is the fast path of the synchronous client. Each connection carries one call at a time. TLS, large requests and
 retries are left to the event loop's connection in :mod:`raftq.transport.text`.
-
-In a thread without an event loop, the coroutines of this module block and never yield. If the caller has a loop, they
-wait in it instead, and the socket is registered there only during that wait.
 """
 
-import asyncio
 import socket
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
 from raftq.errors import ConnectionLost
-from raftq.transport.event_loop import monotonic, running_loop
+from raftq.transport.event_loop import monotonic
 from raftq.wire.text import FramingError, Reply, ReplyParser, request, request_with_body
 
 # The most blocking connections to one node. It is small, because they stay open and a node serves only 4,096.
@@ -61,7 +56,7 @@ class BlockingConnections:
         # lock, because pop and append are atomic.
         self._slots: list[_BlockingConnection | None] = [None] * MAX_CONNECTIONS
 
-    async def request(self, verb: str, body: bytes, timeout_s: float) -> Reply | None:
+    def request(self, verb: str, body: bytes, timeout_s: float) -> Reply | None:
         """Send a call and return the reply, or return None if the call cannot be sent on this path.
 
         Raises:
@@ -75,8 +70,8 @@ class BlockingConnections:
         except IndexError:  # all connections are busy
             return None
         try:
-            connection = connection or await self._connect(min(timeout_s, CONNECT_S))
-            return None if connection is None else await connection.request(verb, body, deadline)
+            connection = connection or self._connect(min(timeout_s, CONNECT_S))
+            return None if connection is None else connection.request(verb, body, deadline)
         finally:
             self._slots.append(connection if connection and connection.is_open else None)
             if self._is_closed:  # close() has missed this connection while it was in use
@@ -97,7 +92,7 @@ class BlockingConnections:
         is_paused = monotonic() < self._pause_until
         return len(body) <= MAX_BODY_BYTES and not self._is_closed and not is_paused
 
-    async def _connect(self, timeout_s: float) -> "_BlockingConnection | None":
+    def _connect(self, timeout_s: float) -> "_BlockingConnection | None":
         """Open a connection. Other calls skip this path meanwhile, and for ``PAUSE_S`` if it fails and returns None."""
         self._pause_until = monotonic() + PAUSE_S  # reset below on success
         try:
@@ -106,7 +101,7 @@ class BlockingConnections:
             return None
         connection = _BlockingConnection(self._name, sock, self._quiet_s, self._pong_s)
         with suppress(ConnectionLost):
-            if await connection.open(self._peer, self._hello, timeout_s):
+            if connection.open(self._peer, self._hello, timeout_s):
                 self._pause_until = 0.0
                 return connection
         return None
@@ -127,34 +122,34 @@ class _BlockingConnection:
         self._socket = sock
         self._buffer = memoryview(bytearray(_READ_BYTES))
 
-    async def open(self, peer: Any, hello: tuple[str, ...], timeout_s: float) -> bool:
+    def open(self, peer: Any, hello: tuple[str, ...], timeout_s: float) -> bool:
         """Connect and send ``hello``, an ``auth`` or a ``ping``. Return whether the node accepted it."""
-        reply = await self._exchange(
+        reply = self._exchange(
             request(_NO_CALL_RID, *hello), monotonic() + timeout_s, connect_to=peer
         )
         if reply.word not in {"authed", "pong"}:
             self.close()
         return self.is_open
 
-    async def request(self, verb: str, body: bytes, deadline: float) -> Reply:
+    def request(self, verb: str, body: bytes, deadline: float) -> Reply:
         """Send a call, and wait for the reply until ``deadline``, by the monotonic clock."""
         self._rid += 1
-        return await self._exchange(request_with_body(self._rid, "call", verb, body), deadline)
+        return self._exchange(request_with_body(self._rid, "call", verb, body), deadline)
 
     def close(self) -> None:
         self.is_open = False
         self._socket.close()
 
-    async def _exchange(self, data: bytes, deadline: float, *, connect_to: Any = None) -> Reply:
+    def _exchange(self, data: bytes, deadline: float, *, connect_to: Any = None) -> Reply:
         """Send a request and read until its reply arrives. With ``connect_to``, connect to that address first."""
         try:
             if connect_to is None:
                 self._set_timeout(deadline, self._quiet_s)
             else:
-                await self._connect(connect_to, deadline)
+                self._connect(connect_to, deadline)
             self._socket.sendall(data)
             while True:
-                for reply in self._parser.feed(await self._receive(deadline)):
+                for reply in self._parser.feed(self._receive(deadline)):
                     if reply.rid == self._rid:
                         return reply
         except BaseException as error:
@@ -163,65 +158,34 @@ class _BlockingConnection:
                 raise ConnectionLost(f"{self._name}: {error}", maybe_applied=True) from error
             raise
 
-    async def _connect(self, peer: Any, deadline: float) -> None:
+    def _connect(self, peer: Any, deadline: float) -> None:
         self._set_timeout(deadline, CONNECT_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        try:
-            self._socket.connect(peer)
-        except BlockingIOError:  # if the connection is not there after the wait, sending fails
-            loop = asyncio.get_running_loop()
-            await self._wait(loop, loop.add_writer, loop.remove_writer)
+        self._socket.connect(peer)
 
-    async def _receive(self, deadline: float) -> bytes:
+    def _receive(self, deadline: float) -> bytes:
         """Return the next received bytes. If none arrive for a while, ping the node and wait once more."""
         try:
-            data = await self._read(deadline, self._quiet_s)
+            data = self._read(deadline, self._quiet_s)
         except TimeoutError as error:
             if monotonic() >= deadline or not self._is_socket_error(error):
                 raise
             self._socket.sendall(request(_NO_CALL_RID, "ping"))
-            data = await self._read(deadline, self._pong_s)
+            data = self._read(deadline, self._pong_s)
         if not data:
             raise EOFError("the connection ended")
         return data
 
-    async def _read(self, deadline: float, timeout_s: float) -> bytes:
+    def _read(self, deadline: float, timeout_s: float) -> bytes:
         self._set_timeout(deadline, timeout_s)
-        while True:
-            if (loop := running_loop()) is not None:
-                await self._wait(loop, loop.add_reader, loop.remove_reader)
-            # Read even after the timeout: the reply may have come while other code blocked the caller's loop.
-            try:
-                # ``recv`` would allocate a large buffer and shrink it, which fragments the heap.
-                return bytes(self._buffer[: self._socket.recv_into(self._buffer)])
-            except BlockingIOError:
-                if monotonic() >= self._timeout_at:
-                    raise TimeoutError("timed out") from None
-
-    async def _wait(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        watch: Callable[..., object],
-        unwatch: Callable[[int], object],
-    ) -> None:
-        """Wait in the caller's event loop until the socket is ready or its timeout has passed."""
-        woken = loop.create_future()
-        descriptor = self._socket.fileno()
-        watch(descriptor, _wake, woken)
-        timer = loop.call_later(self._timeout_at - monotonic(), _wake, woken)
-        try:
-            await woken
-        finally:
-            unwatch(descriptor)
-            timer.cancel()
+        # ``recv`` would allocate a large buffer and shrink it, which fragments the heap.
+        return bytes(self._buffer[: self._socket.recv_into(self._buffer)])
 
     def _set_timeout(self, deadline: float, timeout_s: float) -> None:
         """Set the socket's timeout to ``timeout_s``, or to the time until ``deadline`` if that is shorter."""
         now = monotonic()
         timeout_s = max(_MIN_TIMEOUT_S, min(timeout_s, deadline - now))
         self._timeout_at = now + timeout_s
-        if running_loop() is not None:
-            timeout_s = 0.0  # non-blocking, because ``_wait`` does the waiting
         if timeout_s != self._timeout_s:
             self._timeout_s = timeout_s
             self._socket.settimeout(timeout_s)
@@ -231,8 +195,3 @@ class _BlockingConnection:
         # Neither TimeoutError has an ``errno``, so only the clock tells them apart.
         has_timed_out = monotonic() >= self._timeout_at - _EARLY_S
         return isinstance(error, OSError) and (error.errno is not None or has_timed_out)
-
-
-def _wake(woken: asyncio.Future[None]) -> None:
-    if not woken.done():
-        woken.set_result(None)

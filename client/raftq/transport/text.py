@@ -28,7 +28,7 @@ from raftq.errors import (
 from raftq.transport.blocking_connection import BlockingConnections
 from raftq.transport.connect_errors import connect_error_text
 from raftq.transport.credentials import Credentials
-from raftq.transport.event_loop import clients_loop, enter_loop, monotonic
+from raftq.transport.event_loop import enter_loop, monotonic, running_loop
 from raftq.transport.failure_detector import PONG_S, QUIET_S, FailureDetector
 from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
 from raftq.transport.tls import TlsContexts, explain_tls_error
@@ -64,7 +64,7 @@ _PendingCall: TypeAlias = tuple[asyncio.Future[Reply], float, float]
 class TextChannel:
     """A :class:`~raftq.transport.api.Channel` to the text port of one node.
 
-    The synchronous client starts ``send`` in the caller's thread (``Client._call`` and ``_acall``). Such a call
+    The synchronous client starts ``send`` in the caller's thread (``Client._call``). Such a call
     first tries the ``BlockingConnections``, and moves into the client's loop only if they cannot take it.
     """
 
@@ -107,9 +107,9 @@ class TextChannel:
 
     async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
         """Try a call once; see :class:`~raftq.transport.api.Channel`. The log index is 0, because the body has it."""
-        if clients_loop() is None:
+        if running_loop() is None:
             deadline = monotonic() + timeout_s
-            if (answer := await self._send_from_caller(verb, body, timeout_s)) is not None:
+            if (answer := self._send_from_caller(verb, body, timeout_s)) is not None:
                 return 0, answer
             await enter_loop()
             timeout_s = max(0.0, deadline - monotonic())
@@ -139,11 +139,11 @@ class TextChannel:
         if self._connection is not None:
             await self._connection.close()
 
-    async def _send_from_caller(self, verb: str, body: bytes, timeout_s: float) -> bytes | None:
+    def _send_from_caller(self, verb: str, body: bytes, timeout_s: float) -> bytes | None:
         """Try a call in this thread. Return None if it was not applied, so that the client's loop has to try it."""
         if self._connection is None or self._connection.blocking is None:
             return None
-        reply = await self._connection.blocking.request(verb, body, timeout_s)
+        reply = self._connection.blocking.request(verb, body, timeout_s)
         if reply is None:
             return None
         if reply.word == "ok":
@@ -274,6 +274,7 @@ class _Connection(asyncio.BufferedProtocol):
         # The sweep, and the signs of life that it checks.
         self._sweep: asyncio.TimerHandle | None = None
         self._sweep_at = math.inf
+        self._was_blocked = False  # whether the last sweep was put off
         self._quiet_s = quiet_s
         self._pong_s = pong_s
         self._last_heard_at = self._loop.time()
@@ -329,7 +330,7 @@ class _Connection(asyncio.BufferedProtocol):
         if not self.is_closed:
             self._close_reason = "the client was closed"
             self._transport.abort()
-        await self._ended
+        await asyncio.shield(self._ended)
 
     # --- asyncio.BufferedProtocol -------------------------------------------------------------
 
@@ -444,8 +445,13 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _run_sweep(self) -> None:
         """Run the sweep: fail overdue calls, and close the connection if the node has gone silent."""
-        self._sweep, self._sweep_at = None, math.inf
         now = self._loop.time()
+        # While the application blocked the event loop, no request was written and no reply was read.
+        self._was_blocked = now - self._sweep_at > QUIET_S and not self._was_blocked
+        if self._was_blocked:
+            self._schedule_sweep(now + QUIET_S)
+            return
+        self._sweep, self._sweep_at = None, math.inf
         overdue = [rid for rid, (_, _, expires_at) in self._pending.items() if expires_at <= now]
         for rid in overdue:
             future, sent_at, _ = self._pending.pop(rid)

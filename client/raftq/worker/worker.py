@@ -427,6 +427,7 @@ class Worker:
             self.stats.claimed += len(tasks)
             if suspects := self._slots.add(services, tasks):
                 await self._pause_claims(isolation.run_one_of(suspects))
+            await asyncio.sleep(0)  # the handlers start before the next claim is built
 
     async def _pause_claims(self, until: Awaitable[None]) -> None:
         self._is_full.set()

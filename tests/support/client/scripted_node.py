@@ -44,6 +44,7 @@ class ScriptedNode:
         self.connections = 0
         self.pings = 0
         self.cluster_requests = 0  # answered without the script
+        self.cluster = cluster_document("c1")
         self._pinged = asyncio.Condition()
         self.pongs = True  # whether it responds to pings
         self.url = ""
@@ -65,7 +66,7 @@ class ScriptedNode:
                     continue
                 if call.verb == "cluster":
                     self.cluster_requests += 1
-                    writer.write(reply_ok(call, cluster_document("c1")))
+                    writer.write(reply_ok(call, self.cluster))
                     continue
                 self.calls.append(call)
                 self.called.set()

@@ -1,10 +1,9 @@
 """Calls of a synchronous client that wait in the caller's event loop, as ``aenqueue`` does."""
 
 import asyncio
-import errno
 import gc
-import select
-import socket
+import os
+import weakref
 from collections.abc import AsyncIterator, Awaitable
 
 import pytest
@@ -20,7 +19,8 @@ from tests.support.client.scripted_node import (
 )
 
 import raftq
-from raftq.transport import blocking_connection
+from raftq.client import loop_clients
+from raftq.transport import text
 
 pytestmark = pytest.mark.asyncio
 
@@ -32,8 +32,9 @@ async def node() -> AsyncIterator[ScriptedNode]:
 
 
 @pytest_asyncio.fixture
-async def client(node) -> AsyncIterator[raftq.Client]:
-    """A client after its first call, which connects in the background thread."""
+async def client(node, monkeypatch) -> AsyncIterator[raftq.Client]:
+    """A client after the one call of each loop that uses the background thread."""
+    monkeypatch.setattr(loop_clients, "FIRST_CALLS", 1)
     client = raftq.Client(node.url, timeout=30)
     await put(client)
     yield client
@@ -63,7 +64,7 @@ async def test_aenqueue_does_not_use_background_thread(node, client, monkeypatch
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-async def test_acall_shares_connection_among_event_loops_and_threads(node, client, run):
+async def test_acall_does_not_connect_for_short_lived_loops(node, client, run):
     def use() -> None:
         for _ in range(2):
             run(put(client))
@@ -98,23 +99,13 @@ async def test_acall_retries_with_same_key_after_disconnect(node, client):
     assert first == second
 
 
-async def test_acall_falls_back_to_shared_connection_if_connect_fails(node, client, monkeypatch):
-    class NeverConnected(socket.socket):
-        def connect(self, _address) -> None:
-            raise BlockingIOError(errno.EINPROGRESS, "Operation now in progress")
-
-    monkeypatch.setattr(blocking_connection.socket, "socket", NeverConnected)
-    await put(client)
-    assert (node.connections, len(node.calls)) == (1, 2)
-
-
-async def test_acall_after_cancelled_call_uses_new_connection(node, client):
+async def test_acall_after_cancelled_call_keeps_connection(node, client):
     call = await start_unanswered(node, client)
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
     await put(client)
-    assert (node.connections, len(node.calls)) == (3, 3)
+    assert (node.connections, len(node.calls)) == (2, 3)
 
 
 async def test_acall_in_flight_at_close_raises_outcome_unknown(node, client):
@@ -127,40 +118,65 @@ async def test_acall_in_flight_at_close_raises_outcome_unknown(node, client):
         await put(client)
 
 
-async def test_acall_reads_reply_that_came_while_loop_was_blocked_past_timeout(
-    node, client, monkeypatch
-):
-    await put(client)
-    waits: list[tuple[int, asyncio.Future[None]]] = []
-    loop = asyncio.get_running_loop()
-    monkeypatch.setattr(loop, "add_reader", lambda fd, _, woken: waits.append((fd, woken)))
+async def test_acall_outlasts_loop_that_was_blocked_past_timeout(node, client, monkeypatch):
     call = await start_unanswered(node, client)
-    node.say(well_behaved(node.calls[2]))
-    descriptor, woken = waits[-1]
-    select.select([descriptor], [], [])
-    monkeypatch.setattr(blocking_connection, "monotonic", lambda: float("inf"))
-    woken.set_result(None)  # as the timer does
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(text, "QUIET_S", 30.0)
+    monkeypatch.setattr(loop, "time", lambda time=loop.time: time() + 100)
+    for _ in range(3):  # timers fire before the reply is read
+        await asyncio.sleep(0)
+    node.say(well_behaved(node.calls[1]))
     assert (await call).queue == "q"
 
 
+async def own_client(client: raftq.Client) -> raftq.AsyncClient:
+    """Return the connected client of the running loop."""
+    await put(client)
+    await put(client)
+    return await client._acall(lambda own: asyncio.sleep(0, own))
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+async def test_acall_closes_client_with_its_loop(client, run):
+    own = await asyncio.to_thread(run, own_client(client))
+    assert own.claimant == client.claimant
+    with pytest.raises(raftq.MisuseError, match="closed"):
+        await own.time()
+
+
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
-async def test_acall_abandoned_with_its_loop_leaves_client_usable(node, client):
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
+async def test_acall_frees_client_of_loop_that_was_closed_without_shutdown(client):
+    loop = asyncio.new_event_loop()
+    own = weakref.ref(await asyncio.to_thread(loop.run_until_complete, own_client(client)))
+    loop.close()
     await put(client)
-    node.script = lambda call: None
-
-    def abandon() -> None:
-        loop = asyncio.new_event_loop()
-        loop.set_exception_handler(lambda *_: None)  # "Task was destroyed but it is pending"
-        call = loop.create_task(put(client))
-        loop.run_until_complete(asyncio.sleep(0))
-        assert not call.done()
-        loop.close()
-
-    node.called.clear()
-    await asyncio.to_thread(abandon)
-    await node.called.wait()
     gc.collect()
-    node.script = well_behaved
-    await put(client)
-    assert node.connections == 3
+    assert own() is None
+
+
+async def test_acall_keeps_url_after_environment_has_changed(node, monkeypatch):
+    monkeypatch.setattr(loop_clients, "FIRST_CALLS", 0)
+    monkeypatch.setenv("RAFTQ_URL", node.url)
+    with raftq.Client() as client:
+        monkeypatch.setenv("RAFTQ_URL", "invalid")
+        await put(client)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_acall_in_forked_child_leaves_connection_of_parent_alone(node, client):
+    def fork() -> None:
+        with asyncio.Runner() as runner:
+            runner.run(own_client(client))
+            if not (pid := os.fork()):
+                try:
+                    asyncio.run(own_client(client))
+                finally:
+                    os._exit(0)
+            os.waitpid(pid, 0)
+            runner.run(put(client))
+
+    await asyncio.to_thread(fork)
+    keys = {call.document["idempotency_key"] for call in node.calls}
+    assert (node.connections, len(keys)) == (4, 6)

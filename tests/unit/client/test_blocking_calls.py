@@ -235,41 +235,29 @@ def test_call_timeouts_are_immune_to_time_freezing_libraries():
 # --- the connection ------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=[False, True], ids=["thread", "loop"])
-def has_loop(request) -> bool:
-    return request.param
-
-
-async def ask(
-    node: ScriptedNode, has_loop: bool, quiet_s: float, pong_s: float, timeout_s: float
-) -> bytes:
-    """Make a call in a thread, or in this event loop. The node answers no call by itself."""
+async def ask(node: ScriptedNode, quiet_s: float, pong_s: float, timeout_s: float) -> bytes:
+    """Make a call in a thread. The node answers no call by itself."""
     node.script = lambda call: None
 
-    async def run() -> bytes:
+    def run() -> bytes:
         host, _, port = node.url.removeprefix("raftq://").partition(":")
         with socket.create_connection((host, int(port))) as connected:
             connections = BlockingConnections("n1", connected, "", quiet_s, pong_s)
         try:
             # Not within a short timeout.
-            connections._slots[-1] = await connections._connect(TIMEOUT_S)
-            reply = await connections.request("time", b"{}", timeout_s)
+            connections._slots[-1] = connections._connect(TIMEOUT_S)
+            reply = connections.request("time", b"{}", timeout_s)
             assert reply is not None
             return reply.body
         finally:
             connections.close()
 
-    def run_without_loop() -> bytes:
-        with pytest.raises(StopIteration) as stop:
-            run().send(None)
-        return stop.value.value
-
-    return await (run() if has_loop else asyncio.to_thread(run_without_loop))
+    return await asyncio.to_thread(run)
 
 
 @pytest.mark.asyncio
-async def test_blocking_connection_drops_node_that_ignores_pings(node, has_loop):
-    asking = asyncio.create_task(ask(node, has_loop, 0.01, 0.02, TIMEOUT_S))
+async def test_blocking_connection_drops_node_that_ignores_pings(node):
+    asking = asyncio.create_task(ask(node, 0.01, 0.02, TIMEOUT_S))
     await node.pinged(1)  # as it connects
     node.pongs = False
     with pytest.raises(raftq.ConnectionLost) as lost:
@@ -278,17 +266,17 @@ async def test_blocking_connection_drops_node_that_ignores_pings(node, has_loop)
 
 
 @pytest.mark.asyncio
-async def test_blocking_connection_waits_for_node_that_responds_to_pings(node, has_loop):
-    asking = asyncio.create_task(ask(node, has_loop, 0.01, TIMEOUT_S, TIMEOUT_S))
+async def test_blocking_connection_waits_for_node_that_responds_to_pings(node):
+    asking = asyncio.create_task(ask(node, 0.01, TIMEOUT_S, TIMEOUT_S))
     await node.pinged(4)
     node.say(reply_ok(node.calls[0], {"now": 7}))
     assert await asking == b'{"now": 7}'
 
 
 @pytest.mark.asyncio
-async def test_blocking_connection_enforces_call_timeout(node, has_loop):
+async def test_blocking_connection_enforces_call_timeout(node):
     with pytest.raises(raftq.ConnectionLost, match="timed out"):
-        await ask(node, has_loop, 0.01, TIMEOUT_S, 0.05)
+        await ask(node, 0.01, TIMEOUT_S, 0.05)
 
 
 # --- programs ------------------------------------------------------------------------------------
@@ -332,16 +320,13 @@ with raftq.Client(sys.argv[1]) as client:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "call", ["client.time()", "asyncio.run(client._acall(raftq.AsyncClient.time))"]
-)
-async def test_blocking_connections_are_not_shared_after_fork(node, call):
-    program = f"""
-import asyncio, os, sys, raftq
+async def test_blocking_connections_are_not_shared_after_fork(node):
+    program = """
+import os, sys, raftq
 client = raftq.Client(sys.argv[1])
-{call}, {call}
+client.time(), client.time()
 pid = os.fork()
-{call}, {call}
+client.time(), client.time()
 if pid:
     print(os.waitpid(pid, 0)[1])
 """

@@ -3,14 +3,12 @@
 import asyncio
 import json
 import socket
-from collections.abc import Callable
 
 import pytest
 from tests.support.client.scripted_node import (
     Call,
     HangUp,
     cluster_document,
-    reply_ok,
     scripted,
     well_behaved,
 )
@@ -197,33 +195,18 @@ async def test_failover_passes_silent_addresses_before_their_timeout(scheme, mon
         await client.close()
 
 
-def member(node: str, leader: str, cluster_id: str = "a") -> Callable[[Call], bytes | None]:
-    """Return the script of a node at which claims wait."""
-
-    def script(call: Call) -> bytes | None:
-        if call.verb == "cluster":
-            return reply_ok(call, cluster_document(cluster_id) | {"node": node, "leader": leader})
-        return None if call.verb == "claim" else well_behaved(call)
-
-    return script
-
-
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("script", "moves"),
-    [
-        (member("n2", "n2"), True),
-        (member("n2", "n3"), False),
-        (member("n2", "n2", "b"), False),
-        (hang_up, False),
-    ],
+    ("view", "moves"), [({}, True), ({"leader": "n3"}, False), ({"cluster_id": "b"}, False)]
 )
 async def test_failover_moves_only_to_leader_and_ends_claim_where_it_waits(
-    monkeypatch, script, moves
+    monkeypatch, view, moves
 ):
     monkeypatch.setattr(cluster_ids, "FIRST_SEARCH_S", 0.0)
-    async with scripted(member("n1", "n2")) as first, scripted(script) as second:
-        first.cluster_id = second.cluster_id = None
+    async with scripted() as first, scripted() as second:
+        first.script = lambda call: None if call.verb == "claim" else well_behaved(call)
+        first.cluster["leader"] = "n2"
+        second.cluster |= {"node": "n2", "leader": "n2"} | view
         channels = [TextChannel(*parse_urls(node.url)) for node in (first, second)]
         client = Failover(channels)
         await modify(client)

@@ -15,7 +15,6 @@ from raftq import (
     Client,
     Job,
     JobNotFound,
-    Modified,
     OutcomeUnknown,
     Overloaded,
     PartialEnqueueError,
@@ -195,17 +194,17 @@ def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: InMemoryApp) 
 def test_enqueue_remaining_does_not_duplicate_jobs_of_unknown_outcome(
     jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch, lost: int, says: str
 ) -> None:
-    modify, calls = AsyncClient.modify, count(1)
+    modify, calls = AsyncClient._enqueue, count(1)
 
-    async def lose_answer(client: AsyncClient, **parts: Any) -> Modified:
-        number, key = next(calls), parts.pop("idempotency_key") or client.new_key()
-        modified = await modify(client, idempotency_key=key, **parts)
+    async def lose_answer(client: AsyncClient, inserts: Any, key: str) -> object:
+        number, key = next(calls), key or client.new_key()
+        modified = await modify(client, inserts, key)
         if number == lost:
             raise OutcomeUnknown(idempotency_key=key)
         return modified
 
     with monkeypatch.context() as patched:
-        patched.setattr(AsyncClient, "modify", lose_answer)
+        patched.setattr(AsyncClient, "_enqueue", lose_answer)
         with pytest.raises(PartialEnqueueError, match=says) as partly:
             enqueue(12)
     jobs.advance()  # the jobs are gone, and only the key can tell that they were there

@@ -171,7 +171,7 @@ async def test_committer_pipelines_up_to_limit_but_keeps_change_behind_append(
     change = Modification(changes=[Change(id=changed, version=1)])
     for parts in [Modification(appends=[Append("flow", 1, 0, 1)]), *[change] * 20]:
         sending.append(asyncio.ensure_future(commit(committer, parts)))
-        await clock.advance(1)
+        await clock.advance(100)
     assert client.modify.call_count == in_flight
     gate.set()
     await asyncio.gather(*sending)

@@ -56,27 +56,16 @@ def task_document(
     A read passes the log time as ``now_ms``, which adds ``state`` and ``function``. Claims and modifications do not,
     because they are frequent, and their callers know both.
     """
-    task = wire.Task(
-        id=row.id,
-        version=row.version,
-        queue=row.queue,
-        at=row.at,
-        claimant=row.claimant,
-        claimed_at=claimed_at or UNSET,
-        claims=row.claims,
-        attempt=row.attempt,
-        priority=row.priority,
-        err=row.err,
-        origin=row.origin,
-        expired_leases=row.expired_leases,
-        created=row.created,
-        modified=row.modified,
-        after=row.after.split() or UNSET,
-        # The first line of ``err``, with its variable parts masked, by which failures are grouped.
-        error=mask_error(first_line(row.err)) if row.err else UNSET,
-        group=row.group or UNSET,
-        kind=wire.KINDS[row.kind] if row.kind else UNSET,
-    )
+    # Assignments are faster than keywords, for each of which msgspec searches the fields (``scripts/bench jobs``).
+    task = wire.Task(id=row.id, version=row.version, queue=row.queue, at=row.at)
+    task.claimant, task.claimed_at, task.claims = row.claimant, claimed_at or UNSET, row.claims
+    task.attempt, task.priority, task.expired_leases = row.attempt, row.priority, row.expired_leases
+    task.created, task.modified, task.origin = row.created, row.modified, row.origin
+    task.kind = wire.KINDS[row.kind] if row.kind else UNSET
+    if row.err:  # failures are grouped by its first line, with the variable parts masked
+        task.err, task.error = row.err, mask_error(first_line(row.err))
+    if row.after or row.group:
+        task.after, task.group = row.after.split() or UNSET, row.group or UNSET
     if row.optional:
         optional = OptionalFields(*row.optional)
         task.expires_ms, task.keep_ms = optional.expires_ms or UNSET, optional.keep_ms or UNSET
