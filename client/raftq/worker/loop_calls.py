@@ -26,10 +26,13 @@ def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
         started[0].add_done_callback(lambda _task: ended.set())
 
     def cancel() -> None:
-        started[0].cancel()
+        if started:
+            started[0].cancel()
+        else:
+            ended.set()
 
-    loop.call_soon_threadsafe(start)
     try:
+        loop.call_soon_threadsafe(start)  # the interruption can come during this call
         while not ended.wait(_POLL_S):
             pass
     finally:
