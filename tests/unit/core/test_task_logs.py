@@ -217,7 +217,7 @@ def test_parts_of_names_the_tasks_of_appends_and_trims() -> None:
         appends=[*appends("a", b"1"), *appends("new", b"1", claims=0)],
         trims=[op.Trim("b", INBOX, 1)],
     )
-    assert parts_of(operation) == [Part("", "a"), Part("", "b"), Part(QUEUE, "new", 0)]
+    assert parts_of(operation) == [Part("", "a"), Part("", "b"), Part(QUEUE, "new", True)]
 
 
 @pytest.mark.parametrize(
@@ -290,7 +290,7 @@ def test_logs_query_tells_a_missing_task_from_one_without_logs() -> None:
     table = TaskTable()
     table.insert(QUEUE, "t")
     assert table.ask(Logs("other")) is None
-    assert table.ask(Logs("t", 0, 0)) == (QUEUE, b"", *[(0, 0, 0, ())] * 3, "")
+    assert table.ask(Logs("t", 0, 0)) == (QUEUE, b"", *[(0, 0, 0, ())] * 3, "", 0)
     assert table.machine.logs == {}
 
 
