@@ -156,6 +156,18 @@ class SignalDropped(RaftqError):  # noqa: N818 - public name
     code = "signal_dropped"
 
 
+class UpdateRejected(RaftqError):  # noqa: N818 - public name
+    """The workflow has rejected the update. ``detail`` is its reason."""
+
+    code = "update_rejected"
+
+
+class UpdateUnanswered(RaftqError):  # noqa: N818 - public name
+    """The workflow has received the update, and may have acted on it, but there is no reply. The message says why."""
+
+    code = "update_unanswered"
+
+
 # --- temporary errors: try again later -----------------------------------------------------------
 
 
@@ -202,6 +214,17 @@ class OutcomeUnknown(RaftqError):  # noqa: N818 - public name
     def __init__(self, detail: str = "", *, code: str = "", idempotency_key: str = "") -> None:
         super().__init__(detail, code=code)
         self.idempotency_key = idempotency_key
+
+
+class SignalTimeout(RaftqError, TimeoutError):  # noqa: N818 - public name
+    """The signal or update is stored, and can still take effect. To wait longer, send it again with ``id``."""
+
+    code = "signal_timeout"
+    retryable = True
+    id: str = ""
+    """The id that you gave, or the generated one."""
+    is_consumed: bool = False
+    """Whether the workflow has received the update, so that only the reply is missing."""
 
 
 # --- node errors ---------------------------------------------------------------------------------

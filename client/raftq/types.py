@@ -27,7 +27,7 @@ from raftq.wire.events import (
     SeriesReply,
     TaskEventsReply,
 )
-from raftq.wire.history import Attempt, Gap, Period, Retry, Signal, StatsReply, Step
+from raftq.wire.history import Attempt, Gap, Period, RecordedSignal, Retry, StatsReply, Step
 from raftq.wire.jobs import ActionResult, JobCounts
 from raftq.wire.journal.entries import (
     FailedAttempt,
@@ -45,7 +45,7 @@ from raftq.wire.queue_settings import Settings
 from raftq.wire.queues import Queue
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
 from raftq.wire.verification import MemberDigest, VerifyReply
-from raftq.wire.workflows import DeliveryReply
+from raftq.wire.workflows import DeliveryReply, WorkflowStart
 from raftq.worker.handlers import StopFlag
 from raftq.worker.stats import WorkerStats
 from raftq.workflows.sync_flow import Begin, Pending
@@ -89,11 +89,11 @@ __all__ = [
     "QueueDurations",
     "Reason",
     "ReceivedSignal",
+    "RecordedSignal",
     "Retry",
     "SeriesReply",
     "Settings",
     "SharedTrait",
-    "Signal",
     "SignalType",
     "SignalWait",
     "StatsReply",
@@ -108,4 +108,5 @@ __all__ = [
     "Waits",
     "Worker",
     "WorkerStats",
+    "WorkflowStart",
 ]

@@ -20,7 +20,7 @@ from tests.soak.options import EVENTS, arguments
 from tests.soak.resources import trends
 from tests.soak.run import Run
 
-_READS: Final = frozenset({"wait", "receive_message", "search", "read"})  # and long polls
+_READS: Final = frozenset({"wait", "update", "receive_message", "search", "read"})  # and long polls
 
 
 def timeline_of(events: Events) -> Timeline:

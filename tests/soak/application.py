@@ -29,6 +29,8 @@ UNDO_OF: Final = {"reserve": "unreserve", "pay": "refund"}  # in the order of th
 AFTER_REVIEW: Final = ("review", "label", *UNDO_OF.values())  # steps that follow the patches
 CHUNKS: Final = 20  # that a run emits
 QUOTE_STEPS: Final = 3
+ADD_TO_CART: Final = raftq.Signal("add_to_cart", int, reply=str)
+_UPDATES_PER_RESTART: Final = 3
 _TICK_EXPIRES_S: Final = 3_600
 _FAILURE_RATE: Final = 0.05
 
@@ -154,6 +156,23 @@ async def ship(item: str, payload: str, results: list[str]) -> None:
     _store_receipt(item=item, payload=payload)
 
 
+async def hold_article(number: int) -> str:
+    await asyncio.sleep(0.3)
+    _fail_sometimes()
+    return f"{number} {secrets.token_hex(4)}"
+
+
+async def cart(flow: raftq.AsyncFlow, holds: list[str]) -> list[str]:
+    """Reply to each update with a result that no other run has."""
+    for _ in range(_UPDATES_PER_RESTART):
+        _, request = await flow.receive_any(ADD_TO_CART, "check_out")
+        if not ADD_TO_CART.matches(request):
+            return holds
+        holds.append(await flow.step(hold_article, request.value))
+        request.reply(holds[-1])
+    return flow.restart(holds)
+
+
 class Shop:
     """One app with its functions."""
 
@@ -197,3 +216,4 @@ class Shop:
 
         self.order = app.workflow(**common)(order)
         self.quote = app.workflow(**common)(quote)
+        self.cart = app.workflow(**common)(cart)

@@ -36,6 +36,7 @@ from tests.soak.events import (
     Streamed,
     Submitted,
     Ticked,
+    Updated,
 )
 from tests.soak.resources import trends
 from tests.soak.sqs import FIFO, GROUPS
@@ -57,6 +58,7 @@ GUARANTEES: Final = (
     Guarantee("A workflow's step has one result", "step results", ("step has two results",)),
     Guarantee("Only failed workflows are undone, newest step first", "undone steps", ("wrong undo",)),
     Guarantee("Workflows end as signalled, across deploys", "workflows across a deploy", ("workflow failed",)),
+    Guarantee("An update is applied once, and a retry gets its reply", "updates", ("wrong update",)),
     Guarantee("A stream has no gaps or duplicates, on any node", "streams resumed after a kill", ("broken stream",)),
     Guarantee("A reader keeps only the output of the run that counts", "retries in streams", ("wrong output",)),
     Guarantee("A fork starts once, and reuses exactly the earlier steps", "forks", ("wrong fork",)),
@@ -81,7 +83,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
     for counted in events[Counted]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
-    for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _schedules, _order, _steps,
+    for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _schedules, _order, _steps, _updates,
                  _undos, _streams, _outputs, _forks, _rollbacks, _disks, _history, _backups, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
@@ -222,6 +224,15 @@ def _undos(events: Events, evidence: Counter[str]) -> Iterator[str]:
             yield f"wrong undo: {item} was approved, but ran {undos}"
         elif item in failed and events[Drained] and undos != expected:
             yield f"wrong undo: {item} ran {undos} instead of {expected}"
+
+
+def _updates(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    for it in events[Updated]:
+        evidence["updates"] += len(it.replies)
+        if (
+            not it.replies == it.retried == sorted(it.applied)
+        ):  # each begins with the digit of its request
+            yield f"wrong update: {it.item} has replied {it.replies}, then {it.retried}, and applied {it.applied}"
 
 
 def _streams(events: Events, evidence: Counter[str]) -> Iterator[str]:

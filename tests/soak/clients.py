@@ -11,7 +11,15 @@ from random import Random
 from typing import Any, Final
 
 import raftq
-from tests.soak.application import HISTORY_S, LEASE_S, QUOTE_STEPS, RECEIPTS, Shop, payload_of
+from tests.soak.application import (
+    ADD_TO_CART,
+    HISTORY_S,
+    LEASE_S,
+    QUOTE_STEPS,
+    RECEIPTS,
+    Shop,
+    payload_of,
+)
 from tests.soak.events import (
     Acknowledged,
     Cancelled,
@@ -22,6 +30,7 @@ from tests.soak.events import (
     Returned,
     Searched,
     Ticked,
+    Updated,
 )
 from tests.soak.rollbacks import comes_to
 from tests.soak.streams import Readers
@@ -33,6 +42,7 @@ LARGE_BYTES: Final = 64 << 10
 _TIMEOUT_S: Final = 20
 _WORKFLOW_S: Final = 300  # from the signal to the end
 _GROWING: Final = 0.65  # the share of a cycle in which nobody consumes the backlog
+_CART_UPDATES: Final = 8
 _SEARCH_EVERY_S: Final = 15
 
 
@@ -66,6 +76,7 @@ class Clients:
             produce("answer", 3, self._answer),
             produce("order", 5, self._order),
             produce("quote", 10, self._quote),
+            produce("cart", 12, self._cart),
             produce("large", 0.7, self._put_large),
         ]
 
@@ -170,6 +181,20 @@ class Clients:
         self._traffic.record(Acknowledged(item))
         after = await self._result(fork)
         self._traffic.record(Forked(item, step, [it for it in ids if it], before, after))
+
+    async def _cart(self, item: str) -> None:
+        """Send concurrent updates, of which the first starts the workflow. Retry them after it has restarted."""
+        request, chance = partial(self._traffic.request, "workflows"), self._chance(item)
+        cart = self.shops[chance.choice(sorted(self.shops))].cart.options(key=item).with_start([])
+
+        async def add(number: int) -> str:
+            await self._traffic.pause(10 * chance.random() ** 2)
+            update = partial(cart.aupdate, ADD_TO_CART, number, id=str(number), timeout=_TIMEOUT_S)
+            return str(await request("update", update, (*TRANSIENT, raftq.SignalTimeout)))
+
+        replies, retried = [await asyncio.gather(*map(add, range(_CART_UPDATES))) for _ in range(2)]
+        await request("signal", partial(cart.asend, "check_out", id="click"))
+        self._traffic.record(Updated(item, replies, retried, await self._result(cart)))
 
     async def _fork(self, id_: str, step: int) -> str:
         """Return the id of the fork, or "" if another request, or an earlier try of this one, was first."""

@@ -169,6 +169,15 @@ class Forked(Event):
     after: list[str]  # those of the fork
 
 
+class Updated(Event):
+    """The replies to the updates of one workflow, and to their retries, and its result: the replies that it knows of."""
+
+    item: str
+    replies: list[str]
+    retried: list[str]
+    applied: list[str]
+
+
 class RolledBack(Event):
     """A workflow was signalled while only older code ran. ``is_reported`` says whether its problem was shown."""
 

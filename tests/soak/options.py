@@ -13,7 +13,7 @@ EVENTS: Final = "events.jsonl"  # in the directory of a run
 
 _DESCRIPTION: Final = """\
 Run an application on five real raftqd processes on this machine: jobs with
-keys, limits and schedules, workflows and forks, output streams, SQS clients, a
+keys, limits and schedules, workflows, updates, forks, streams, SQS clients, a
 backlog of large tasks that grows and drains, and the job history. Meanwhile,
 partition the network, kill nodes and workers, replace nodes, fill a disk,
 deploy new code and roll it back, and restore backups.

@@ -135,6 +135,9 @@ class MailChecker:
             if one.type == SIGNAL
         ]
         require(sorted(accepted) == sorted(stored), "a signal is lost or made up", accepted, stored)
+        for task in [task for task, one in mail if one.type == SIGNAL]:
+            is_dead = task.is_dead_lettered() or task.is_cancelled() or _is_over(task)
+            require(not is_dead, "a workflow that cannot read accepts a signal", task.row())
 
     def _is_repeat(self, post: op.Post, id_: str, mail: list[tuple[Task, LogRecord]]) -> bool:
         """Return whether an accepted post has rightly stored nothing. Require that no repeat reaches another workflow."""

@@ -96,6 +96,12 @@ class TeamDrawer:
         )  # fmt: skip
         ids = [other] if options.parent else self._pick(([], [], [insert.id]))
         more = op.More(appends=[op.Append(id_, 0, 0, value) for id_ in ids]) if ids else ()
+        if not ids and self._values % 3 == 0:  # an update that starts its workflow
+            keep = options._replace(key_rule=op.KEEP_OLD)
+            insert = insert._replace(kind=WORKFLOW, optional=OptionalFields(key="k"), options=keep)
+            more = op.More(
+                posts=[op.Post("", insert.queue, "k", "paid", value, f"u{self._values % 4}")]
+            )
         return op.Modify(op.MODIFY, (), HOLDER, [insert], more=more)
 
     def _logs(self, id_: str, chance: float) -> Any:
@@ -267,6 +273,9 @@ class _Checker:
     def _check_arrival(self, was: TaskRow | None, new: _Seen) -> None:
         row = new.row
         self._needs("a task arrives", INSERT, row.queue)
+        if was is None and new.inbox.end:
+            self._needs("a workflow starts with a signal", MAY_SIGNAL | CHANGE, row.queue)
+            new = new._replace(inbox=Log())
         if new.has_logs():
             self._needs("logs arrive", CHANGE, row.queue)
         if owes_outcome(row.optional):

@@ -275,6 +275,20 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "a wake-up is lost",
         3,
     ),
+    "a dead letter accepts a signal": (
+        mail.receipt,
+        " or task.is_dead_lettered()",
+        "",
+        "a workflow that cannot read accepts a signal",
+        12,
+    ),
+    "a signal that starts its workflow needs no permission": (
+        mail.recipients,
+        "if grants is not None and",
+        "if task is not None and grants is not None and",
+        "without permission, a workflow starts with a signal",
+        29,
+    ),
     "a suspension ignores later mail": (
         mail.with_suspension,
         "if inbox.end !=",
@@ -420,7 +434,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self._places_of(id_)",
         "self._places_of(id_)[:1]",
         "a prefix grows by more than it was charged",
-        114,
+        963,
     ),
     "a retry runs again": (
         idempotency.run_once,

@@ -22,6 +22,7 @@ CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "operator-and-releases": operators.check_operator_and_releases,
     "incidents": incidents.check_incidents,
     "streams": streams.check_streams,
+    "updates": properties.check_updates,
 }
 CHECKS_WITH_FAULTS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "faults": properties.check_faults,

@@ -1,4 +1,4 @@
-"""Random programs that combine steps, children, timers and signals with asyncio, and their interpreter.
+"""Random programs that combine steps, children, timers, signals and updates with asyncio, and their interpreter.
 
 The same interpreter runs as the body of a workflow, and on plain asyncio. Its result includes when each part ended.
 """
@@ -22,6 +22,7 @@ BRANCHES: Final = {
     "wait_for": 1, "timeout": 1, "lock": 1, "child": 1, "catch": 2, "finally": 2,
 }  # fmt: skip
 SIGNALS: Final = "ab"
+UPDATE: Final = raftq.Signal(SIGNALS[1], int, reply=int)
 
 
 class Node(NamedTuple):
@@ -83,6 +84,12 @@ def with_undos(node: Node) -> Node:
     return node._replace(kind=kind, parts=[with_undos(part) for part in node.parts])
 
 
+def with_updates(node: Node) -> Node:
+    """Return a node in which every other leaf receives an update."""
+    kind = "signal" if node.label % 2 and not node.parts else node.kind
+    return node._replace(kind=kind, parts=[with_updates(part) for part in node.parts])
+
+
 class DeclinedError(Exception):
     pass
 
@@ -99,6 +106,7 @@ class World:
         self.starts: Counter[tuple[int, int]] = Counter()
         self.successes: Counter[int] = Counter()
         self.received: set[object] = set()  # the values that ``receive`` has returned to the body
+        self.answers: dict[object, tuple[str, int | None]] = {}  # states and replies, by value
 
     def interpreter(self, flow: Any) -> "Interpreter":
         return Interpreter(flow, self)
@@ -169,13 +177,26 @@ class Interpreter:
         self._locks = defaultdict[int, asyncio.Lock](
             asyncio.Lock
         )  # by height, so none is taken twice
+        self._requests: list[raftq.UpdateRequest[int, int]] = []  # that are not answered yet
         self.trace: list[list[int]] = []
 
     async def run(self, node: Node) -> Any:
         result = await getattr(self, "_step" if node.kind in WORK else f"_{node.kind}")(node)
         now = asyncio.get_running_loop().time()
         self.trace.append([node.label, round((now - self._began) * 1_000)])
+        while (
+            self._requests and node.label % 3
+        ):  # so an answer comes at once, from another task, or never
+            self._answer(self._requests.pop(), node.label)
         return result
+
+    def _answer(self, request: raftq.UpdateRequest[int, int], label: int) -> None:
+        if request.value == 2:
+            request.reject("no")
+            self._world.answers[request.value] = "rejected", None
+        else:
+            request.reply(label)
+            self._world.answers[request.value] = "replied", label
 
     def _tasks(self, node: Node) -> list[asyncio.Task[Any]]:
         return [asyncio.create_task(self.run(part)) for part in node.parts]
@@ -199,7 +220,12 @@ class Interpreter:
         await asyncio.sleep(node.seconds)
 
     async def _signal(self, node: Node) -> Any:
-        value = await self._flow.receive(SIGNALS[node.label % 2], int, timeout=3 * node.seconds)
+        name, timeout = SIGNALS[node.label % 2], 3 * node.seconds
+        if name == UPDATE.name and not isinstance(self._flow, PlainFlow):
+            self._requests.append(request := await self._flow.receive(UPDATE, timeout=timeout))
+            value = request.value
+        else:
+            value = await self._flow.receive(name, int, timeout=timeout)
         self._world.received.add(value)
         return value
 

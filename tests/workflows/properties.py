@@ -13,7 +13,16 @@ import msgspec
 from raftq.wire.journal.entries import Cancel, Failed, decode_entry
 from raftq.wire.workflows import WorkflowReport
 from raftq.workflows.machine import Machine
-from tests.workflows.programs import Program, World, app_of, generate, signal_value, with_undos
+from tests.workflows.programs import (
+    UPDATE,
+    Program,
+    World,
+    app_of,
+    generate,
+    signal_value,
+    with_undos,
+    with_updates,
+)
 from tests.workflows.releases import Deploys
 from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
 
@@ -98,15 +107,32 @@ def _check_ended_report(report: WorkflowReport) -> None:
 
 
 def _check_signals(run: Run) -> Counter[str]:
-    """A signal is reported as consumed exactly if the body has received it, to its sender and in the timeline."""
-    states, counts = {it.id: it.state for it in run.reports[0].signals}, Counter[str]()
+    """Its sender and the timeline are told exactly whether the body has received a signal, and what it has answered."""
+    shown, counts = {it.id: (it.state, it.reply) for it in run.reports[0].signals}, Counter[str]()
     for number, (reply, was_received) in run.deliveries.items():
-        state = "consumed" if signal_value(number) in run.world.received else "dropped"
-        assert states.get(str(number), "dropped") == state, (number, state, states)
-        assert reply.state in (state, "unread"), (number, state, reply)
-        assert (reply.state == "consumed") == was_received, (number, reply)
+        value = signal_value(number)
+        expected = "consumed" if value in run.world.received else "dropped", None
+        if value in run.world.received and run.program.mail[number][1] == UPDATE.name:
+            expected = run.world.answers.get(value, ("unanswered", None))
+        assert shown.get(str(number), ("dropped", None)) == expected, (number, expected, shown)
+        if reply.state not in ("unread", "pending"):
+            assert (reply.state, reply.reply or None) == expected, (number, expected, reply)
+        assert (reply.state not in ("unread", "dropped")) == was_received, (number, reply)
         counts[f"signals {reply.state}"] += 1
     return counts
+
+
+def check_updates(seed: int) -> Counter[str]:
+    """In a program with many updates, a fault changes no answer. Each kind of fault hits one random write."""
+    program, random = generate(seed), Random(seed)
+    mail = [(ms / 1_000, UPDATE.name) for ms in random.sample(range(1, 20_000), 6)]
+    program = Program(with_updates(program.root), sorted(program.mail + mail), program.hides_labels)
+    expected = Run(program)
+    for fault in FAULTS:
+        run = Run(program, fault, random.randint(1, expected.writes))
+        assert run.world.answers == expected.world.answers, (fault, run.world.answers)
+        _check_signals(run)
+    return _check_signals(expected)
 
 
 def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:

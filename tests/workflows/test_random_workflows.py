@@ -30,6 +30,11 @@ def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
     properties.check_uninterrupted(seed)
 
 
+def test_updates_of_random_workflows_keep_their_answers_under_faults():
+    seen = {what for seed in range(8) for what in properties.check_updates(seed)}
+    assert {f"signals {it}" for it in ("replied", "rejected", "dropped")} <= seen
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_random_workflow_has_same_effects_in_memory_and_replayed(seed):
     residency.check_residency(seed)

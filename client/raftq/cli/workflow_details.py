@@ -25,10 +25,7 @@ def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
     """Yield a line for each step, map, wait and signal, in the order of their times."""
     lines = list(_step_lines(workflow))
     lines += [(wait.started, 2, _wait_line(wait, workflow)) for wait in workflow.signal_waits]
-    lines += [
-        (it.at, 0, f"     signal {it.name}  {signal_summary(it)}  {_short(json_text(it.value))}")
-        for it in workflow.signals
-    ]
+    lines += [(it.at, 0, _signal_line(it)) for it in workflow.signals]
     for at, _, text in sorted(lines, key=lambda line: line[:2]):
         yield printable(f"{local_clock(at)} {text}")
     if workflow.truncated:
@@ -47,7 +44,12 @@ def _step_lines(workflow: "WorkflowReport") -> Iterator[tuple[int, int, str]]:
             yield step.started, 1, _step_line(step)
 
 
-def signal_summary(signal: "ReceivedSignal | history.Signal") -> str:
+def _signal_line(signal: "ReceivedSignal") -> str:
+    reply = f"  reply {_short(json_text(signal.reply))}" if signal.state == "replied" else ""
+    return f"     signal {signal.name}  {signal_summary(signal)}  {_short(json_text(signal.value))}{reply}"
+
+
+def signal_summary(signal: "ReceivedSignal | history.RecordedSignal") -> str:
     """Return who has sent a signal, and what became of it."""
     sender = f"{signal.by} via {signal.sender}" if signal.by else signal.sender
     return f"from {sender}  {signal.state}" + (f" ({signal.reason})" if signal.reason else "")

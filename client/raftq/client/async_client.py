@@ -115,6 +115,7 @@ from raftq.wire.workflows import (
     SignalWorkflowRequest,
     WorkflowsReply,
     WorkflowsRequest,
+    WorkflowStart,
     WorkflowState,
 )
 
@@ -752,11 +753,13 @@ class AsyncClient:
         signal_id: str = "",
         by: str = "",
         wait: Duration = 0,
+        start: WorkflowStart | None = None,
     ) -> DeliveryReply:
         """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
 
         Of signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
-        act. With ``wait``, at most 4 minutes, the reply's ``state`` says whether the workflow has consumed the signal.
+        act. With ``wait``, at most 4 minutes, the reply's ``state`` says whether the workflow has consumed the signal,
+        or how it has answered an update. With ``start``, the same transaction starts it unless the key is in use.
 
         Raises:
             NotFound: there is no such workflow.
@@ -768,6 +771,7 @@ class AsyncClient:
             name=name,
             value=encode_payload(value),
             signal_id=signal_id,
+            start=start or UNSET,
             by=by,
             claimant=self.claimant,
             idempotency_key=self._calls.new_key(),

@@ -180,7 +180,7 @@ class Calls:
             try:
                 wait_s = request.wait_ms / 1_000
                 reply = await self.reply("signal_workflow", request, DeliveryReply, wait_s)
-                if reply.state != "unread" or left_ms() <= 0:
+                if reply.state not in ("unread", "pending") or left_ms() <= 0:
                     return reply
             except RaftqError as error:
                 can_retry = error.retryable and left_ms() > 0

@@ -85,6 +85,8 @@ FUNCTION_EQUIVALENTS: Final = _split_keys(
         "retry": "raise raftq.RetryError(…) in the function",
         "update_state": "raftq.current_job() in the function",
         "AsyncResult": "job(id=…), or job(KEY)",
+        "signal query update": "flow.receive(raftq.Signal(…)) in a workflow, and job(KEY).send(…) or .update(…)",
+        "signal_with_start update_with_start": "options(key=…).with_start(…) of a workflow, then send or update",
     }
 )
 """The equivalents for attributes of a ``JobFunction``."""
@@ -94,9 +96,12 @@ HANDLE_EQUIVALENTS: Final = _split_keys(
         "meta info": "status().progress",
         "state get_status ready successful is_finished is_failed is_ready": "status().state",
         "traceback exc_info": "status().error",
-        "revoke abort delete": "cancel()",
+        "revoke abort delete terminate": "cancel()",
         "retry": "requeue()",
         "signal send_signal raise_event resume": "send(NAME, VALUE), on the handle of a workflow",
+        "query get_event": "status().progress, or update(SIGNAL) on the handle of a workflow",
+        "execute_update start_update get_update_handle": "update(SIGNAL, VALUE, id=…), on the handle of a workflow",
+        "describe fetch_history": "status(), or read() on the handle of a workflow",
     }
 )
 """The equivalents for attributes of a ``Job``."""

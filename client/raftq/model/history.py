@@ -7,7 +7,7 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.model.values import decode_json
-from raftq.wire.history import Attempt, Gap, RecordFields, Signal, Step
+from raftq.wire.history import Attempt, Gap, RecordedSignal, RecordFields, Step
 from raftq.wire.workflows import WorkflowReport
 
 
@@ -24,7 +24,7 @@ class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[mi
     attempts: tuple[Attempt, ...] = ()
     parents: tuple[str, ...] = ()
     steps: tuple[Step, ...] = ()
-    signals: tuple[Signal, ...] = ()
+    signals: tuple[RecordedSignal, ...] = ()
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
     result_json: Raw | UnsetType = msgspec.field(default=UNSET, name="result")

@@ -83,7 +83,7 @@ class Node:
             task = NodeTask(self._loop, coroutine)
             self._run_until_idle()
         try:
-            while not task.is_done:
+            while not task.done():
                 await self._wait(task)
         except BaseException:
             with self._lock:
@@ -97,7 +97,7 @@ class Node:
         self._loop.run(self._clock.monotonic())
         next_s = self._loop.next_timer_s()
         for wakeup, (task, until_s) in list(self._waiting.items()):
-            if task.is_done or next_s < until_s:
+            if task.done() or next_s < until_s:
                 with suppress(RuntimeError):  # that caller's event loop is closed
                     wakeup.get_loop().call_soon_threadsafe(_wake, wakeup)
 
@@ -112,7 +112,7 @@ class Node:
     async def _wait(self, task: NodeTask[Any]) -> None:
         """Wait until the call is done or the node's next timer is due."""
         with self._lock:
-            if task.is_done:
+            if task.done():
                 return
             until_s = self._loop.next_timer_s()
             wakeup = asyncio.get_running_loop().create_future()

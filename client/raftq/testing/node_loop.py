@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from heapq import heappop, heappush
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 
@@ -23,38 +23,34 @@ T = TypeVar("T")
 _ROUNDING_S: Final = 0.000_501
 
 
-class NodeTask(Generic[T]):
+class NodeTask(asyncio.Future[T]):
     """Drives a coroutine in a :class:`NodeLoop`, like a minimal ``asyncio.Task``."""
 
-    def __init__(self, loop: "NodeLoop", coroutine: Coroutine[Any, Any, T]) -> None:
-        self.is_done = False
-        self._loop = loop
+    def __init__(self, loop: Any, coroutine: Coroutine[Any, Any, T]) -> None:
+        super().__init__(loop=loop)
         self._coroutine = coroutine
         self._awaited: asyncio.Future[Any] | None = None
-        self._error: BaseException | None = None
-        self._result: T
+        self._must_cancel = False
         loop.call_soon(self._step)
 
-    def result(self) -> T:
-        """Return the coroutine's result, or raise its exception. Call this only when ``is_done``."""
-        if self._error is not None:
-            raise self._error
-        return self._result
-
-    def cancel(self) -> None:
-        """Cancel the future that the coroutine is waiting for. If it waits for none, nothing happens."""
-        if self._awaited is not None:
-            self._awaited.cancel()
+    def cancel(self, msg: Any = None) -> bool:
+        """Raise ``CancelledError`` in the coroutine, unless it has ended."""
+        self._must_cancel = self._awaited is None or not self._awaited.cancel(msg)
+        return not self.done()
 
     def _step(self, _awaited: object = None) -> None:
         """Run the coroutine until it ends or waits again."""
-        self._awaited = None
+        coroutine, must_cancel = self._coroutine, self._must_cancel
+        self._awaited, self._must_cancel = None, False
         try:
-            awaited = self._coroutine.send(None)
+            awaited = (
+                coroutine.throw(asyncio.CancelledError()) if must_cancel else coroutine.send(None)
+            )
         except StopIteration as stop:
-            self._result, self.is_done = stop.value, True
+            self.set_result(stop.value)
         except BaseException as error:  # noqa: BLE001 - result() raises it again
-            self._error, self.is_done = error, True
+            self.set_exception(error)
+            self.exception()  # marks it as retrieved, because the caller may have left
         else:
             if awaited is None:  # a bare yield, as in asyncio.sleep(0)
                 self._loop.call_soon(self._step)
@@ -129,6 +125,10 @@ class NodeLoop:
         """Return a new future that belongs to this loop."""
         loop: Any = self
         return asyncio.Future(loop=loop)
+
+    def create_task(self, coroutine: Coroutine[Any, Any, T]) -> NodeTask[T]:
+        """Start a coroutine in the current or the next :meth:`run`."""
+        return NodeTask(self, coroutine)
 
     def run_in_executor(self, _executor: None, function: Callable[[], Any]) -> asyncio.Future[Any]:
         """Call a function at once, because tests must not depend on the timing of a thread."""

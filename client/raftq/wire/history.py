@@ -98,8 +98,8 @@ class Step(Reply, kw_only=True, omit_defaults=True):
     began: int = 0
 
 
-class Signal(Reply, kw_only=True):
-    """A signal that a workflow has received. ``value`` is JSON text, truncated to 500 characters.
+class RecordedSignal(Reply, kw_only=True):
+    """A signal that a workflow has received. ``value`` and ``reply`` are JSON text, truncated to 500 characters.
 
     The other fields are those of a signal in a workflow's timeline.
     """
@@ -111,6 +111,7 @@ class Signal(Reply, kw_only=True):
     by: str = ""
     state: SignalState = "unread"
     reason: str = ""
+    reply: str = ""
 
 
 class RecordFields(Reply, kw_only=True):
@@ -154,7 +155,7 @@ class Record(RecordFields, kw_only=True, omit_defaults=True):
     attempts: list[Attempt] = field(default_factory=list)
     parents: list[str] = field(default_factory=list)  # the first 100 jobs among the arguments
     steps: list[Step] = field(default_factory=list)
-    signals: list[Signal] = field(default_factory=list)
+    signals: list[RecordedSignal] = field(default_factory=list)
     maps: list[TimelineMap] = field(default_factory=list)
     signal_waits: list[SignalWait] = field(default_factory=list)
 

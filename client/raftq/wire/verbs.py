@@ -344,7 +344,7 @@ _ALL: Final = (
         "/v1/workflows/signal",
         workflows.SignalWorkflowRequest,
         workflows.DeliveryReply,
-        "Send a signal to a workflow",
+        "Send a signal or an update to a workflow",
         (*_WRITE_ERRORS, "task_not_found", "store_full"),
     ),
     VerbSpec(

@@ -29,10 +29,21 @@ MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's 
 ANY_SIGNAL: Final = "*"
 
 WorkflowState: TypeAlias = JobState
-DeliveryState: TypeAlias = Literal[SignalState, "unknown"]
+DeliveryState: TypeAlias = Literal[SignalState, "stalled", "unknown"]
 
 
-class StartWorkflowRequest(Document):
+class WorkflowStart(Document):
+    """How a workflow starts. ``arguments`` are by name, at most 256 KiB as JSON. The rest is as in an insert."""
+
+    arguments: dict[str, Any] = field(default_factory=dict)
+    delay_ms: DurationMs = 0
+    priority: Priority = 0
+    group: Annotated[str, Meta(max_length=64)] = ""
+    keep_ms: DurationMs | UnsetType = UNSET
+    expires_ms: DurationMs | UnsetType = UNSET
+
+
+class StartWorkflowRequest(WorkflowStart, kw_only=True):
     """Start a workflow with its ``arguments`` by name, at most 256 KiB as JSON.
 
     While a workflow with ``key`` runs or is kept, nothing starts, and the response has that workflow's id.
@@ -40,10 +51,6 @@ class StartWorkflowRequest(Document):
 
     workflow: Annotated[str, Meta(min_length=1, max_length=MAX_WORKFLOW_BYTES)]
     key: TaskKey = ""
-    arguments: dict[str, Any] = field(default_factory=dict)
-    delay_ms: DurationMs = 0
-    priority: Priority = 0
-    group: Annotated[str, Meta(max_length=64)] = ""
     idempotency_key: IdempotencyKey = ""
 
 
@@ -70,7 +77,11 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     For five minutes, a retry by ``key`` gets the first response, even if another workflow has the key by then.
 
     ``by`` records the person for whom you act, beside the sender. With ``wait_ms``, the node responds when the workflow
-    has consumed or dropped the signal, or after that time. To wait longer, repeat the request with the same ``signal_id``.
+    has consumed or dropped the signal, or has answered it if it is an update, and otherwise after that time. To wait
+    longer, repeat the request with the same ``signal_id``.
+
+    With ``start``, the same transaction starts the workflow unless ``key`` is in use. That also needs the permission
+    ``insert``. A retry never starts a second one within those five minutes: it fails with ``idempotency_key_reused``.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]
@@ -78,6 +89,7 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     signal_id: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     by: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     wait_ms: WaitMs = 0
+    start: WorkflowStart | UnsetType = UNSET
     claimant: Claimant = ANONYMOUS
     idempotency_key: IdempotencyKey = ""
 
@@ -88,10 +100,17 @@ class DeliveryReply(TopLevelReply, kw_only=True):
     A workflow that has ended or failed accepts none. Otherwise ``accepted`` says only that the signal is stored. With
     ``wait_ms``, the response has the ``signal_id`` and a ``state``:
 
-    - ``consumed``: the workflow has received the value. Only this is a success.
+    - ``consumed``: the workflow has received the value, which is no update. Only this and ``replied`` are a success.
+    - ``replied``, ``rejected``: it has answered the update, with ``reply`` or with ``reason``.
+    - ``unanswered``: it has received the update, and may have acted on it, but you get no reply. To get that of
+      another token's request, you need the permission ``read``.
+    - ``pending``: the time has passed. It has received the update, and can still answer.
     - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
     - ``unread``: the time has passed. The signal is still buffered, and can be consumed or dropped later.
+    - ``stalled``: it has failed with the signal unread, and reads it if it is requeued.
     - ``unknown``: the signal was stored, but the node cannot find out what became of it.
+
+    ``started`` says whether a request with ``start`` has started the workflow, which a rejection does not undo.
     """
 
     id: str
@@ -99,6 +118,8 @@ class DeliveryReply(TopLevelReply, kw_only=True):
     reason: str | UnsetType = UNSET
     state: DeliveryState | UnsetType = UNSET
     signal_id: str | UnsetType = UNSET
+    reply: Any = UNSET
+    started: bool | UnsetType = UNSET
 
 
 class ForkWorkflowRequest(WorkflowSelection, kw_only=True):

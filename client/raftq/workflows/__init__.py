@@ -12,6 +12,7 @@ from raftq.workflows.flow import AsyncFlow
 from raftq.workflows.handles import WorkflowHandle
 from raftq.workflows.machine import ChildCancelled
 from raftq.workflows.sync_flow import Flow
+from raftq.workflows.updates import Signal, UpdateRequest
 
 __all__ = [
     "AsyncFlow",
@@ -20,6 +21,8 @@ __all__ = [
     "CurrentStep",
     "Flow",
     "NondeterminismWarning",
+    "Signal",
+    "UpdateRequest",
     "Workflow",
     "WorkflowHandle",
     "WorkflowReport",

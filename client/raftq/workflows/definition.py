@@ -13,7 +13,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import held_jobs, job_state, results
-from raftq.jobs.config import JobConfig
+from raftq.jobs.config import JobConfig, refuse_options
 from raftq.jobs.definition import JobApp, inline_runner
 from raftq.jobs.dependencies import is_job, referred_job
 from raftq.jobs.functions import JobFunction
@@ -89,6 +89,24 @@ class Workflow(JobFunction[P, R_co]):
         job, insert = super()._prepare(args, kwargs)
         to_raw(insert.value)  # refuses arguments that the journal could not store
         return job, insert if job.is_rerun else replace(insert, if_key_exists="keep")
+
+    def with_start(self, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowHandle[R_co]:
+        """Return a handle for the ``key`` in :meth:`options`, which starts the workflow on demand. Sends no request.
+
+        Unless the key is in use, its ``send`` and ``update`` start the workflow with these arguments, in the transaction
+        that stores the signal. ``is_new`` then says whether the last one has. They also need the permission ``insert``.
+
+        Raises:
+            TypeError: there is no ``key``, an argument is a job, or you gave ``rerun``, ``at``, ``after`` or ``connection``.
+        """
+        unsupported = filter(self._has_option, ("rerun", "at_ms", "after", "connection"))
+        refuse_options(unsupported, "with_start", "call enqueue(…) first")
+        job, insert = self._prepare(args, kwargs)
+        if not job.key or insert.after:
+            raise TypeError("with_start needs options(key=…), and takes no jobs as arguments")
+        handle = self.job(job.key)
+        handle._start, handle.is_new = (job, insert), False
+        return handle
 
     async def alist(
         self,

@@ -175,8 +175,8 @@ class Endings:
         return self._journal.completion(self._ending("moved", change, error=error), [last])
 
     def _restart(self, machine: Machine, value: dict[str, Any], now_ms: int) -> Completion:
-        self.progress = None
-        of_old_run = (ZONES, job_state.JOBS, job_state.PROGRESS, *job_state.TEMPORARY_FIELDS)
+        """The progress stays until the next claim, because the sender of the last update may be about to read it."""
+        of_old_run = (ZONES, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(job_state.header_of(self._task), *of_old_run)
         value = job_state.with_header(value, header | job_state.header_of_value(value))
         change = self._task.change(delay=0, value=value, attempt=0, err="", status=wire.Waits())

@@ -15,6 +15,7 @@ from typing import (
     Final,
     Literal,
     NamedTuple,
+    Never,
     NoReturn,
     ParamSpec,
     Self,
@@ -31,24 +32,25 @@ from raftq.jobs.config import exceptions_of, refuse_options
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.job_state import with_header
 from raftq.jobs.progress import read_only
-from raftq.jobs.serialization.arguments import check_hint, encode
+from raftq.jobs.serialization.arguments import encode
 from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.journal.entries import SIGNAL_TIMEOUT, Kind, Row
+from raftq.wire.journal.entries import SIGNAL_TIMEOUT, Kind, Row, UpdateReply
 from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.loop import OrderedTask
 from raftq.workflows.machine import Command, Decode, Machine, Restart
 from raftq.workflows.map_budget import MapBudget
+from raftq.workflows.updates import Signal, UpdateRequest, signal_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
 LONG_ENTRIES: Final = 500  # from this length of the journal on, ``is_long`` advises a restart
-LONG_BYTES: Final = 4 * 2**20  # and from this size of its results and signals
+LONG_BYTES: Final = 4 * 2**20  # and from this size of its results, signals and replies
 MAP_CONCURRENCY: Final = 100
 MAX_PROGRESS_BYTES: Final = 32 * 1024  # as JSON; enough for a draft that a person has to approve
 _SCALARS: Final = (str, int, float, bool, type(None))
@@ -151,10 +153,10 @@ class BaseFlow:
 
     @property
     def progress(self) -> Any:
-        """The last value that the body has assigned, as JSON types, or None. A restart resets it.
+        """The last value that the body has assigned, as JSON types, or None. After a restart, assign it again.
 
         It appears within two seconds in ``handle.status().progress``, ``raftq get`` and the dashboard. If you assign it
-        right after a ``receive``, it is there when the sender's ``send(wait=…)`` returns.
+        right after a ``receive``, it is there when the sender's ``send(wait=…)`` returns; likewise before a reply.
         The journal does not record it, so you can add and change assignments while workflows are in progress.
 
         Raises:
@@ -216,7 +218,8 @@ class BaseFlow:
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """End the body, and begin it again with these arguments and an empty journal.
 
-        The id stays, and so do unread signals and the ids of the last 1,000 signals. Undos are dropped.
+        The id stays, and so do unread signals and the ids of the last 1,000 that were read, with the newest 256 KiB of
+        their replies. Undos are dropped, and updates that the body has received and not answered stay unanswered.
         """
         _, insert = self._workflow._prepare(args, kwargs)
         values.to_raw(insert.value)  # refuses arguments that are too large
@@ -230,11 +233,13 @@ class AsyncFlow(BaseFlow):
     with plain asyncio: ``gather``, ``wait``, ``timeout``, ``TaskGroup``.
     """
 
+    _sync_flow: BaseFlow | None = None  # for which this one acts
+
     @classmethod
     def _like(cls, flow: BaseFlow) -> "AsyncFlow":
         """Return a flow for the same workflow as ``flow``, with its options."""
         other = object.__new__(cls)
-        vars(other).update(vars(flow))
+        vars(other).update(vars(flow), _sync_flow=flow)
         return other
 
     @overload
@@ -453,55 +458,63 @@ class AsyncFlow(BaseFlow):
         return timer
 
     @overload
+    async def receive(self, name: Signal[T, Never], *, timeout: Duration | None = ...) -> T: ...  # type: ignore[overload-overlap] # noqa: ASYNC109
+    @overload
+    async def receive(self, name: Signal[T, R], *, timeout: Duration | None = ...) -> UpdateRequest[T, R]: ...  # noqa: ASYNC109 # fmt: skip
+    @overload
     async def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...  # noqa: ASYNC109
     @overload
     async def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = ...) -> Any: ...  # noqa: ASYNC109 # fmt: skip
-    async def receive(self, name: str, type_: Any = Any, *, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - public API
+    async def receive(self, name: Any, type_: Any = Any, *, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - public API
         """Wait for the oldest unread signal with this name, and return its value as ``type_``.
 
+        A :class:`~raftq.Signal` has both. If it has a ``reply``, you get an :class:`~raftq.UpdateRequest`.
         A signal whose value does not match ``type_`` is dropped with a warning, so that no sender can fail the workflow.
 
         Raises:
             TimeoutError: no such signal was sent in time. A later one stays unread.
             TypeError: no value could be decoded as ``type_``.
         """
-        check_hint(type_, f"the signal {name}")
-        _, value = await self._receive((name,), type_, timeout)
+        _, value = await self._receive([signal_of(name, type_)], timeout)
         return value
 
-    async def receive_any(self, *names: str, timeout: Duration | None = None) -> tuple[str, Any]:  # noqa: ASYNC109 - public API
-        """Wait for the oldest unread signal with one of these names, and return its name and its value.
+    async def receive_any(
+        self,
+        *names: str | Signal[Any, Any],
+        timeout: Duration | None = None,  # noqa: ASYNC109 - public API
+    ) -> tuple[str, Any]:
+        """Wait for the oldest unread signal of these, and return its name and what :meth:`receive` would.
 
         Raises:
             TimeoutError: no such signal was sent in time.
         """
-        return await self._receive(names, Any, timeout)
+        return await self._receive(list(map(signal_of, names)), timeout)
 
     async def _receive(
         self,
-        names: tuple[str, ...],
-        type_: Any,
+        signals: list[Signal[Any, Any]],
         timeout: Duration | None,  # noqa: ASYNC109 - a durable timer
     ) -> tuple[str, Any]:
         """Even a timeout of 0 is a timer, which fires only after older mail."""
         self._check_caller()
         self._check_has_no_options("receive")
-        if not names or not all(isinstance(name, str) for name in names):
-            raise TypeError("a signal's name is a string, and receive_any takes one or more")
-        machine, deadline = self._machine, None
+        if not signals:
+            raise TypeError("receive_any takes one or more signals")
+        types = {signal.name: signal._type for signal in signals}
+        machine, names, deadline = self._machine, tuple(types), None
         try:
-            while (received := machine.take_signal(names, type_)) is None:
+            while (received := machine.take_signal(types)) is None:
                 deadline = deadline or self._timeout_of(names, timeout)
                 if deadline is not None and deadline.done():
                     error = TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
                     raise machine.blame(deadline, error)
-                receiver = machine.receiver(names, type_)
+                receiver = machine.receiver(types)
                 if deadline is not None:
                     deadline.add_done_callback(partial(_wake, receiver))
                 try:
                     await receiver
                 finally:
-                    del machine.receivers[receiver], machine.receiver_types[receiver]
+                    del machine.receivers[receiver]
         finally:
             if deadline is not None:
                 deadline.cancel()
@@ -509,7 +522,18 @@ class AsyncFlow(BaseFlow):
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
             # In a race, a buffered signal counts from its arrival.
             machine.receiving_tasks[task], task.ended_in = received, received.arrival
-        return received.signal.name, received.value
+        signal, value = (
+            next(it for it in signals if it.name == received.signal.name),
+            received.value,
+        )
+        if signal._is_update:
+            value = UpdateRequest(signal, value, partial(self._answer, received.number))
+            machine.replies.open(received.number, received.signal, value)
+        return signal.name, value
+
+    def _answer(self, number: str, reply: UpdateReply) -> None:
+        (self._sync_flow or self)._check_caller()
+        self._machine.answer(number, reply)
 
     def _timeout_of(self, names: tuple[str, ...], timeout: Duration | None) -> Command | None:
         machine, purpose = self._machine, SIGNAL_TIMEOUT + names[0]

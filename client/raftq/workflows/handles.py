@@ -1,22 +1,38 @@
-"""The class ``WorkflowHandle``: signal, cancel, read, requeue, fork and check a workflow."""
+"""The class ``WorkflowHandle``: signal, update, cancel, read, requeue, fork and check a workflow."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from msgspec import UNSET
+
 from raftq.client.async_client import AsyncClient
-from raftq.errors import MisuseError, NotFound, OutcomeUnknown, SignalDropped
+from raftq.errors import (
+    MisuseError,
+    NotFound,
+    OutcomeUnknown,
+    RaftqError,
+    SignalDropped,
+    SignalTimeout,
+    UpdateRejected,
+    UpdateUnanswered,
+)
 from raftq.jobs.definition import active_run
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
-from raftq.jobs.serialization.arguments import encode
-from raftq.model.tasks import Task
-from raftq.wire.durations import Duration, duration_s
+from raftq.jobs.serialization.arguments import decode
+from raftq.model.tasks import Insert, Task
+from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal import entries as wire
-from raftq.wire.workflows import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
+from raftq.wire.workflows import MAX_NAME_CHARS, DeliveryReply, WorkflowReport, WorkflowStart
 from raftq.worker.exceptions import Reject
 from raftq.workflows.journal import read_journal
+from raftq.workflows.updates import Signal, encode_as, signal_of
 
+V = TypeVar("V")
+T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 _MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signal
@@ -29,6 +45,8 @@ class _Replayable(Protocol):
 class WorkflowHandle(Job[R_co]):
     """A workflow that was enqueued. ``result`` and ``status`` are those of a :class:`~raftq.Job`."""
 
+    _start: tuple[Job[Any], Insert] | None = None  # see ``Workflow.with_start``
+
     def _selection(self) -> dict[str, Any]:
         """Return the fields that name this workflow in a request."""
         which = {"key": self.key} if self._is_by_key else {"id": self._known_id}
@@ -37,8 +55,8 @@ class WorkflowHandle(Job[R_co]):
     async def _send(  # noqa: D417 - users do not see ``client``
         self,
         client: AsyncClient,
-        name: str,
-        value: object = None,
+        name: str | Signal[V, Any],
+        value: V = None,  # type: ignore[assignment] # checked at run time
         *,
         id: str = "",  # noqa: A002 - the field's name
         by: str = "",
@@ -50,51 +68,134 @@ class WorkflowHandle(Job[R_co]):
         means only that the signal is stored.
 
         Args:
-            name: the name that the body passes to ``flow.receive``.
+            name: the name or the :class:`~raftq.Signal` that the body passes to ``flow.receive``.
             value: JSON-serializable, and at most 256 KiB.
             id: a signal with the name and the id of an earlier one is ignored, which makes a retry safe.
             by: the person for whom you act. The timeline shows it beside your token's name.
             wait: return True only when the body has received the value, and otherwise raise. At most 4 minutes.
+                For an update, this waits and raises as :meth:`update` does.
 
         Raises:
             Overloaded: the workflow has too many unread signals (``max_unread_bytes``). Nothing was sent.
             SignalDropped: with ``wait``, if the value has the wrong type, or the workflow has ended without reading
                 it, had already failed, or does not exist.
-            TimeoutError: ``wait`` has passed. The signal is still buffered; send it with the same ``id`` to wait longer.
+            SignalTimeout: the signal is still buffered after ``wait``, or until the failed workflow is requeued.
             OutcomeUnknown: it is not known what became of the signal, for example because the workflow was deleted.
             Reject: you pass ``wait`` inside a job or a step, which must not wait. Nothing is sent.
-            TypeError: the value is not JSON-serializable.
+            TypeError: the value is not JSON-serializable, or does not have the type of its ``Signal``.
             ValueError: the value is too large, or the name, the id or ``by`` has more than 200 characters.
         """
-        if not all(isinstance(text, str) for text in (name, id, by)):
+        try:
+            return (await self._deliver(client, signal_of(name), value, id, by, wait)).accepted
+        except NotFound:
+            return False
+
+    async def _update(  # noqa: D417 - users do not see ``client``
+        self,
+        client: AsyncClient,
+        signal: Signal[V, T],
+        value: V = None,  # type: ignore[assignment] # checked at run time
+        *,
+        id: str = "",  # noqa: A002 - the field's name
+        by: str = "",
+        timeout: Duration = 60,  # noqa: ASYNC109 - public API
+    ) -> T:
+        """Send a signal that has a ``reply``, and return the workflow's reply once it is durable.
+
+        Updates and other signals share one order. Invalid arguments and a full inbox raise as in :meth:`send`.
+
+        Args:
+            id: a retry with the same id and value is not applied again, and gets the same reply or rejection. A restart
+                remembers the last 1,000 ids, and the newest 256 KiB of their replies.
+            timeout: how long to wait; at most 4 minutes.
+
+        Raises:
+            UpdateRejected: the body has called ``reject``.
+            SignalDropped: the body will never receive this value: the workflow has ended, had already failed or does
+                not exist, or the id was used with another value.
+            UpdateUnanswered: the body has received it, but has ended, failed or restarted without an answer, or has
+                discarded the request. Or the reply is no longer kept, or belongs to another token.
+            SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
+            OutcomeUnknown: retry with the same ``id``. If you gave none, it is the error's ``idempotency_key``.
+        """
+        if not signal_of(signal)._is_update:
+            raise TypeError(
+                f"{signal!r} is no raftq.Signal(…, reply=TYPE): declare one, or use send"
+            )
+        reply = await self._deliver(client, signal, value, id, by, duration_s(timeout))
+        if reply.state != "replied":
+            raise UpdateUnanswered(
+                f"the workflow has received {signal.name} as a signal without reply="
+            )
+        return cast(
+            T, decode(reply.reply, signal._reply_type, "the update is applied, but its reply")
+        )
+
+    async def _deliver(
+        self,
+        client: AsyncClient,
+        signal: Signal[Any, Any],
+        value: object,
+        id_: str,
+        by: str,
+        wait: Duration | None,
+    ) -> DeliveryReply:
+        """With ``wait``, raise unless it has succeeded. Without, raise ``NotFound`` if there is no workflow."""
+        name = signal.name
+        if not all(isinstance(text, str) for text in (name, id_, by)):
             raise TypeError("the name of a signal, its id and by= are strings")
-        if not name or max(len(name), len(id), len(by)) > MAX_NAME_CHARS:
+        if not name or max(len(name), len(id_), len(by)) > MAX_NAME_CHARS:
             raise ValueError(
                 f"the name of a signal, its id and by= have 1 to {MAX_NAME_CHARS} characters"
             )
         if wait is not None and (run := active_run.get()) is not None:
             raise Reject(
                 f"the job {run.state().name} cannot wait for {self}, because it would occupy a slot that the workflow"
-                " may need: send the signal without wait="
+                " may need: use send without wait="
             )
-        encoded = encode(value, "the signal")
+        encoded = encode_as(value, signal._type, "the signal")
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, by=by, **self._selection())
+        # In a test, neither a worker nor the clock runs while the sender waits.
+        in_memory = self.function.app._in_memory if wait_s else None
         try:
-            if wait_s and (in_memory := self.function.app._in_memory) is not None:
-                # In a test, neither a worker nor the clock runs while the sender waits.
-                id = (await send(signal_id=id, wait=_MIN_WAIT_S)).signal_id or ""  # noqa: A001
+            with self._starting() as start:
+                reply = await send(
+                    signal_id=id_, wait=_MIN_WAIT_S if in_memory else wait_s, start=start
+                )
+            self.is_new = self.is_new if start is None else reply.started is True
+            if in_memory is not None:
                 await asyncio.to_thread(in_memory.run_ready)
                 wait_s = wait_s if in_memory.max_wait_s == inf else _MIN_WAIT_S
-            reply = await send(signal_id=id, wait=wait_s)
+                reply = await send(signal_id=reply.signal_id or "", wait=wait_s)
         except NotFound as error:
             if wait is None:
-                return False
+                raise
             raise SignalDropped(f"the signal {name} was dropped: {error.detail}") from None
         self._known_id, self._has_id = reply.id, True
-        if wait is not None:
-            _require_consumed(name, reply)
-        return reply.accepted
+        if wait is not None and reply.state not in ("consumed", "replied"):
+            failure = _error_of(name, reply)
+            if start is not None and self.is_new:
+                failure.add_note(f"the workflow {reply.id} was started nevertheless")
+            raise failure
+        return reply
+
+    @contextmanager
+    def _starting(self) -> Iterator[WorkflowStart | None]:
+        """Yield the ``start`` of a signal, which is traced like an enqueue."""
+        if self._start is None:
+            yield None
+            return
+        job, insert = self._start
+        with self.function.app._around_enqueue(job, insert):
+            yield WorkflowStart(
+                arguments=cast(dict[str, Any], insert.value),
+                delay_ms=duration_ms(insert.delay or 0),
+                priority=insert.priority,
+                group=insert.group,
+                keep_ms=duration_ms(insert.keep) if insert.keep else UNSET,
+                expires_ms=duration_ms(insert.expires) if insert.expires else UNSET,
+            )
 
     async def _cancel(self, client: AsyncClient) -> bool:
         """Request the cancellation of the workflow. Return False if it had already ended.
@@ -168,6 +269,8 @@ class WorkflowHandle(Job[R_co]):
     # The public methods.
     asend = awaitable_method(_send)
     send = blocking_method(_send)
+    aupdate = awaitable_method(_update)
+    update = blocking_method(_update)
     acancel = awaitable_method(_cancel)  # type: ignore[arg-type] # it differs only in the type of self
     cancel = blocking_method(_cancel)  # type: ignore[arg-type]
     arequeue = awaitable_method(_requeue)  # type: ignore[arg-type]
@@ -182,12 +285,22 @@ class WorkflowHandle(Job[R_co]):
     check = blocking_method(_check)
 
 
-def _require_consumed(name: str, reply: DeliveryReply) -> None:
-    why = f": {reply.reason}" if reply.reason else ""
-    if reply.state == "dropped":
-        raise SignalDropped(f"the signal {name} was dropped{why}")
-    if reply.state == "unread":
-        again = f"To wait longer, send it with id={reply.signal_id!r}"
-        raise TimeoutError(f"the signal {name} is stored, but still unread{why}. {again}")
-    if reply.state != "consumed":
-        raise OutcomeUnknown(f"it is not known whether the signal {name} was consumed{why}")
+def _error_of(name: str, reply: DeliveryReply) -> RaftqError:
+    why, id_ = f": {reply.reason}" if reply.reason else "", reply.signal_id or ""
+    match reply.state:
+        case "dropped":
+            return SignalDropped(f"the signal {name} was dropped{why}")
+        case "rejected":
+            return UpdateRejected(reply.reason or "")
+        case "unanswered":
+            return UpdateUnanswered(f"the update {name} was consumed, but there is no reply{why}")
+        case "unread" | "stalled" | "pending":
+            is_consumed = reply.state == "pending"
+            how = "consumed, but not answered yet" if is_consumed else "stored, but still unread"
+            error = SignalTimeout(
+                f"the signal {name} is {how}{why}. To wait longer, send it with id={id_!r}"
+            )
+            error.id, error.is_consumed = id_, is_consumed
+            return error
+    detail = f"it is not known whether the signal {name} was consumed{why}"
+    return OutcomeUnknown(detail, idempotency_key=id_)

@@ -198,14 +198,7 @@ class Journal:
             RaftqError: the node has refused the request. Only without children is a full store waited for.
         """
         text = Raw(msgspec.json.encode(draft.entry))
-        parts, error = self._parts(draft, text), None
-        # If only the progress does not fit, the entry must still be stored.
-        if draft.value is None or not await self._services.leases.write_with(
-            self._task,
-            draft.value,
-            lambda own: self._commit(replace(parts, changes=[*parts.changes, own]), 0),
-        ):
-            error = await self._commit(parts, 0 if draft.inserts else FULL_STORE_WAIT_S)
+        error = await self._store(draft, self._parts(draft, text))
         if isinstance(error, DependencyError):
             if any(part.id == self._task.id for part in error.failed):
                 raise Snooze(0)
@@ -218,6 +211,21 @@ class Journal:
         self.unread -= draft.mail_count
         self.size_bytes += len(text)
         self._last_text = bytes(text)
+
+    async def _store(self, draft: Draft, parts: Modification) -> Exception | None:
+        """If only the progress does not fit, the entry is stored without it, unless a reply vouches for it."""
+        error: Exception | None = None
+
+        async def commit_with(own: Change) -> Exception | None:
+            nonlocal error
+            error = await self._commit(replace(parts, changes=[*parts.changes, own]), 0)
+            return error
+
+        if draft.value is not None:
+            is_stored = await self._services.leases.write_with(self._task, draft.value, commit_with)
+            if is_stored or (draft.entry.replies and isinstance(error, Overloaded)):
+                return error
+        return await self._commit(parts, 0 if draft.inserts else FULL_STORE_WAIT_S)
 
     def _append_of(self, position: int, entry: wire.Entry | Raw) -> Append:
         return Append(self._task.id, self._task.claims, position, entry, self.only_signals)

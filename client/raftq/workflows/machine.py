@@ -16,7 +16,7 @@ cancelled nevertheless, as its sender was told.
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain, islice, zip_longest
 from random import Random
@@ -39,8 +39,9 @@ from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
 from raftq.workflows.matching import describe, is_optional
 from raftq.workflows.signal_backlog import SignalBacklog
 from raftq.workflows.signal_types import name_of_type
+from raftq.workflows.updates import Replies, size_of
 
-_IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
+_IDS_PER_EVENT: Final = 100  # which keeps it about as small as the largest signal
 _MAX_AWAITED: Final = 100  # signals that an entry notes
 _MAX_DROPPED: Final = 20  # signals whose errors an entry notes
 _MAX_REASON_CHARS: Final = 300  # of such an error
@@ -158,7 +159,7 @@ class Machine:
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entries: list[Entry] = []  # the journal; a replay has reached ``entry_count``
         self.entry_count = self.event_count = self.command_count = 0
-        self.payload_bytes = 0  # of the results and signals so far
+        self.payload_bytes = 0  # of the results, signals and replies so far
         self._body = body
         self._seed = self._run_name = ""
         self._random: Random | None = None
@@ -189,12 +190,13 @@ class Machine:
 
     def _init_signals(self) -> None:
         self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
-        self.receivers: dict[asyncio.Future[Any], Sequence[str]] = {}  # the names that each wants
-        self.receiver_types: dict[asyncio.Future[Any], Any] = {}
+        self.receivers: dict[asyncio.Future[Any], Mapping[str, Any]] = {}  # their types by name
+        self.replies = Replies()
         self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}  # whose result is a signal
-        self._signal_ids: dict[str, str] = {}  # with the digests of their values
+        # With the digests of their values. The one that was read or answered last comes last.
+        self._signal_ids: dict[str, str] = {}
         self._signals_taken = Counter[str]()  # by name
-        self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
+        self._recorded_signals: dict[str, object] = {}  # ``Entry.read`` of the replayed journal
         self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
         self._dropped_ids: set[str] = set()
         self._backlog = SignalBacklog()
@@ -208,6 +210,7 @@ class Machine:
         self.is_replaying = True
         for entry in entries:
             self._recorded_signals |= entry.read
+            self.replies.note_stored(entry.replies)
             self._recorded_maps |= entry.maps
             self._noted_waiting = self._noted_waiting if entry.waiting is None else entry.waiting
             self._note_held(entry.held)
@@ -291,6 +294,8 @@ class Machine:
             self.loop.run(_wake, waiter)
         if self._mismatch:
             raise CodeChanged(self._mismatch)
+        if self.outcome is None and not self.is_replaying:
+            self.replies.abandon("the workflow has discarded the request", only_unreferenced=True)
 
     def recordable(self) -> list[Command]:
         """Return the pending commands that may begin. While cancelled work is still ending, only timers may."""
@@ -307,12 +312,15 @@ class Machine:
         entry.awaited = [name for it in waiting for name in self.receivers[it]]
         entry.patches, entry.maps = self._new_patches, self._new_maps
         entry.retired = [name for name in entry.patches if name in self._retired]
-        entry.read = {which: not reason for which, reason in self.read_signals.items()}
+        entry.read = {
+            which: "update" if which in self.replies.updates else not reason
+            for which, reason in self.read_signals.items()
+        }
         entry.outcome = "" if self.outcome is None else self.outcome.state
         entry.cancelled = self.cancelled_timers
         if not self.is_replaying:
             del entry.awaited[_MAX_AWAITED:]
-            entry.is_deadlocked = self.is_deadlocked()
+            entry.is_deadlocked, entry.replies = self.is_deadlocked(), self.replies.for_entry()
             receiving = self._receiving()
             entry.waiting = None if receiving == self._noted_waiting else receiving
             dropped = [item for item in self.read_signals.items() if item[1]]
@@ -330,6 +338,7 @@ class Machine:
     def record(self, commands: Sequence[Command], entry: Entry) -> None:
         """Open the commands of an entry that has just been stored."""
         self.entries.append(entry)
+        self.replies.note_stored(entry.replies)
         for command, row in zip(commands, entry.commands, strict=True):
             self._open(command, row)
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
@@ -370,9 +379,9 @@ class Machine:
     def awaited_types(self) -> dict[str, Any]:
         """Return the type of each awaited signal. Of several receives, the oldest gets the next signal."""
         types: dict[str, Any] = {}
-        for receiver, names in self.receivers.items():
-            for name in names:
-                types.setdefault(name, self.receiver_types[receiver])
+        for wanted in self.receivers.values():
+            for name, type_ in wanted.items():
+                types.setdefault(name, type_)
         return types
 
     def _open(self, command: Command, row: Row) -> None:
@@ -482,12 +491,18 @@ class Machine:
 
     def carried(self) -> list[Event]:
         """Return the events with which the next journal begins, after a restart."""
-        ids = list(self._signal_ids)[-wire.MAX_CARRIED_IDS :]
+        unread = {signal.identity() for signal in self._signals.values()}
+        ids = [it for it in self._signal_ids if it not in unread][-wire.MAX_CARRIED_IDS :]
         dropped = self._dropped_ids | {it.identity() for it in self.held_signals().values()}
         parts = [ids[at : at + _IDS_PER_EVENT] for at in range(0, len(ids), _IDS_PER_EVENT)]
-        digests = self._signal_ids
+        digests, replies = self._signal_ids, self.replies.carried(reversed(ids))
         seen = [
-            wire.Seen(part, [it for it in part if it in dropped], [digests[it] for it in part])
+            wire.Seen(
+                part,
+                [it for it in part if it in dropped],
+                [digests[it] for it in part],
+                [replies.get(it) for it in part],
+            )
             for part in parts
         ]
         return [*self._signals.values(), *seen]
@@ -548,11 +563,13 @@ class Machine:
             self._waiters[waiter] = is_met
             await waiter
 
-    def take_signal(self, names: Sequence[str], type_: Any) -> TakenSignal | None:
-        """Return the oldest unread signal with one of these names. Drop other types."""
-        self._backlog.note_receive(names)
-        while arrival := next((at for at, it in self._signals.items() if it.name in names), 0):
+    def take_signal(self, types: Mapping[str, Any]) -> TakenSignal | None:
+        """Return the oldest unread signal with a name in ``types``. Drop those that have another type."""
+        self._backlog.note_receive(types)
+        while arrival := next((at for at, it in self._signals.items() if it.name in types), 0):
             signal = self._signals.pop(arrival)
+            type_ = types[signal.name]
+            self._refresh_id(signal)
             self._backlog.add(signal, -1)
             self._signals_taken[signal.name] += 1
             which = f"{self._signals_taken[signal.name]} {signal.name}"
@@ -581,13 +598,27 @@ class Machine:
         self._dropped_ids.add(signal.identity())
         self._backlog.discard(signal)
 
-    def receiver(self, names: Sequence[str], type_: Any) -> asyncio.Future[Any]:
-        """Return a future that the next signal with one of these names completes.
+    def _refresh_id(self, signal: wire.Signal) -> None:
+        if identity := signal.identity():
+            self._signal_ids[identity] = self._signal_ids.pop(identity)
 
-        After use, remove it from ``receivers`` and ``receiver_types``.
-        """
+    def answer(self, number: str, reply: wire.UpdateReply) -> None:
+        """Answer an update. Like a command, that keeps a requeue from taking back the failures before it."""
+        stored, signal = self.replies.answer(number, reply), self.replies.updates[number]
+        self.payload_bytes += size_of(stored)
+        self._last_asked_at = self.event_count
+        self._refresh_id(signal)
+        if stored.state != reply.state:
+            was, now = (
+                ("rejected", "accepts") if reply.state == "replied" else ("accepted", "rejects")
+            )
+            reason = f"the update {signal.name} was {was}, but now the code {now} it"
+            self._mismatch = self._mismatch or reason
+
+    def receiver(self, types: Mapping[str, Any]) -> asyncio.Future[Any]:
+        """Return a future that the next signal with a name in ``types`` completes. Then remove it from ``receivers``."""
         receiver = self.loop.create_future()
-        self.receivers[receiver], self.receiver_types[receiver] = names, type_
+        self.receivers[receiver] = types
         self._new_receivers.append(receiver)
         return receiver
 
@@ -655,6 +686,10 @@ class Machine:
             if self._has_succeeded():
                 await self.compensate(only_dropped=True)
             if not self._has_succeeded():  # also if it was cancelled meanwhile
+                if self.undos:  # which can take long
+                    self.replies.abandon(
+                        "the workflow has failed or was cancelled, and compensates"
+                    )
                 await self.compensate()
         except Exception as error:  # noqa: BLE001 - it becomes the workflow's error
             self.outcome = Outcome("failed", error)
@@ -703,6 +738,7 @@ class Machine:
     def _on_seen(self, seen: wire.Seen) -> None:
         self._signal_ids |= zip_longest(seen.ids, seen.digests, fillvalue="")
         self._dropped_ids.update(seen.dropped)
+        self.replies.earlier.update(zip(seen.ids, seen.replies, strict=False))
 
     def _on_retry(self, retry: wire.Retry) -> None:
         command = self.open[retry.number]

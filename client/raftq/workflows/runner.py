@@ -281,7 +281,7 @@ class Runner:
             self._report()
             if expects_mail and not context.is_worker_stopping:
                 self._poll_at_s = 0.0
-            elif self._events or (has_appended and not self._refusal and machine.recordable()):
+            elif self._events or (has_appended and self._has_more_to_store()):
                 continue
             elif self._attempts:
                 poll = self._loop.call_later(self._poll_at_s - self._loop.time(), self.notice_mail)
@@ -306,6 +306,10 @@ class Runner:
         if error is not None and not self._machine.is_cancel_requested:  # which needs no space
             raise error
 
+    def _has_more_to_store(self) -> bool:
+        machine = self._machine
+        return bool(machine.replies.unstored or (not self._refusal and machine.recordable()))
+
     def _expects_mail(self, mail_count: int) -> bool:
         """Return whether more mail is there, or is likely while children end quickly. A read costs less than a replay."""
         kinds = (command.kind for command in self._machine.open.values())
@@ -316,6 +320,8 @@ class Runner:
         """Return whether nothing is left to do on this worker once the events that were just fed are stored."""
         machine, commands = self._machine, self._machine.recordable()
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
+            return False
+        if len(machine.replies.for_entry()) < len(machine.replies.unstored):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
             return False  # the next journal is named after the end of this one
@@ -351,8 +357,9 @@ class Runner:
         return has_changed
 
     def _value_for(self, entry: wire.Entry) -> object:
-        """Return the task's new value if the entry consumes a signal, because its sender may read the progress at once."""
-        if (entry.read or entry.held) and (self._note_progress() or self._endings.progress):
+        """Return the task's new value if the entry consumes or answers a signal, whose sender may read the progress."""
+        is_awaited = entry.read or entry.held or entry.replies
+        if is_awaited and (self._note_progress() or self._endings.progress):
             return status.with_progress(self._task.value, self._progress)
         return None
 
@@ -471,7 +478,7 @@ class Runner:
             if postponed := set(self._postponed_steps()):
                 commands = [command for command in commands if command not in postponed]
             commands = _limited(commands, max_children)
-            if not (fed or mail_count or commands):
+            if not (fed or mail_count or commands or self._machine.replies.unstored):
                 return False
             inserts = self._inserts_of(commands, conflicts)
             copies = await self._copy_journals(inserts)

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextvars import copy_context
 from datetime import datetime
 from queue import SimpleQueue
-from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, Never, ParamSpec, TypeVar, cast, overload
 
 from raftq.errors import MisuseError
 from raftq.jobs.functions import JobFunction
@@ -18,6 +18,7 @@ from raftq.wire.durations import Duration
 from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
 from raftq.workflows.loop import OrderedFuture
 from raftq.workflows.machine import Machine
+from raftq.workflows.updates import Signal, UpdateRequest
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -161,14 +162,22 @@ class Flow(BaseFlow):
         self._await(lambda flow: flow.sleep_until(at))
 
     @overload
+    def receive(self, name: Signal[T, Never], *, timeout: Duration | None = None) -> T: ...  # type: ignore[overload-overlap]
+    @overload
+    def receive(
+        self, name: Signal[T, R], *, timeout: Duration | None = None
+    ) -> UpdateRequest[T, R]: ...
+    @overload
     def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...
     @overload
     def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = None) -> Any: ...
-    def receive(self, name: str, type_: Any = Any, *, timeout: Duration | None = None) -> Any:
-        """Return the value of the oldest unread signal with this name. Raises TimeoutError."""
+    def receive(self, name: Any, type_: Any = Any, *, timeout: Duration | None = None) -> Any:
+        """Return the value of the oldest unread signal with this name, or the request of an update. Raises TimeoutError."""
         return self._await(lambda flow: flow.receive(name, type_, timeout=timeout))
 
-    def receive_any(self, *names: str, timeout: Duration | None = None) -> tuple[str, Any]:
+    def receive_any(
+        self, *names: str | Signal[Any, Any], timeout: Duration | None = None
+    ) -> tuple[str, Any]:
         """Return the name and the value of the oldest unread signal with one of these names."""
         return self.wait(self.begin.receive_any(*names, timeout=timeout))
 
@@ -244,8 +253,12 @@ class Begin:
     def sleep_until(self, at: datetime) -> Pending[None]:
         return self._begin(lambda flow: flow.sleep_until(at))
 
-    def receive(self, name: str, *, timeout: Duration | None = None) -> Pending[Any]:
+    def receive(
+        self, name: str | Signal[Any, Any], *, timeout: Duration | None = None
+    ) -> Pending[Any]:
         return self._begin(lambda flow: flow.receive(name, timeout=timeout))
 
-    def receive_any(self, *names: str, timeout: Duration | None = None) -> Pending[tuple[str, Any]]:
+    def receive_any(
+        self, *names: str | Signal[Any, Any], timeout: Duration | None = None
+    ) -> Pending[tuple[str, Any]]:
         return self._begin(lambda flow: flow.receive_any(*names, timeout=timeout))

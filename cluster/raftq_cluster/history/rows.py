@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import DecodeError, Raw, Struct, field, json
 
-from raftq.wire.history import MAX_FIELD_BYTES, Signal, Step
+from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.names import is_done_queue, role_of
@@ -82,7 +82,7 @@ class Details(Struct, omit_defaults=True):
     truncated: list[str] = field(default_factory=list)
     parents: list[str] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
-    signals: list[Signal] = field(default_factory=list)
+    signals: list[RecordedSignal] = field(default_factory=list)
     maps: list[TimelineMap] = field(default_factory=list)
     signal_waits: list[SignalWait] = field(default_factory=list)
     parent: str = ""

@@ -128,8 +128,8 @@ def _has_text(row: Row, text: str) -> bool:
         plain += [step.name, step.error, *[retry.error for retry in step.retries]]
         encoded += [step.arguments, step.result]
     for signal in details.signals:
-        plain += [signal.name, signal.sender, signal.by]
-        encoded.append(signal.value)
+        plain += [signal.name, signal.sender, signal.by, signal.reason]
+        encoded += [signal.value, signal.reply]
     # No text contains NUL, so none matches across two contents. Bytes ignore the case of ASCII letters only.
     return any(
         wanted.encode().lower() in "\0".join(contents).encode().lower()

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import json
 from msgspec.structs import replace
 
-from raftq.wire.history import Retry, Signal, Step
+from raftq.wire.history import RecordedSignal, Retry, Step
 from raftq.wire.journal.entries import (
     SignalWait,
     TimelineMap,
@@ -34,7 +34,7 @@ class RecordedTimeline(NamedTuple):
     """The fields of a record that come from its journal, and whether they cover all of it."""
 
     steps: list[Step]
-    signals: list[Signal]
+    signals: list[RecordedSignal]
     maps: list[TimelineMap]
     signal_waits: list[SignalWait]
     is_complete: bool
@@ -91,8 +91,8 @@ def _step(step: TimelineStep) -> Step:
     )
 
 
-def _signal(signal: ReceivedSignal) -> Signal:
-    return Signal(
+def _signal(signal: ReceivedSignal) -> RecordedSignal:
+    return RecordedSignal(
         name=_cut(signal.name),
         value=_text(signal.value),
         sender=_cut(signal.sender),
@@ -100,6 +100,7 @@ def _signal(signal: ReceivedSignal) -> Signal:
         by=_cut(signal.by),
         state=signal.state,
         reason=_cut(signal.reason),
+        reply=_text(signal.reply),
     )
 
 

@@ -150,6 +150,18 @@ def test_workflow_examples_return_their_results():
         assert [step.kind for step in subscription.read().steps] == ["step", "timer"]
 
 
+def test_update_examples_reply_reject_and_restart():
+    page = run_example("docs/workflows.md")
+    with InMemoryApp(page.app) as jobs:
+        show = page.show.enqueue(3)
+        assert show.update(page.reserve, 2) == page.buy_seats("acme", 2, "a") == 1980
+        with pytest.raises(raftq.UpdateRejected):
+            show.update(page.reserve, 2)
+        jobs.advance("31d")
+        assert [page.buy_seats("acme", 2, click) for click in "ba"] == [3960, 1980]
+        assert page.account.job("acme").status().progress == {"seats": 4}
+
+
 def test_readme_workflow_sends_receipt_after_approval():
     shop = run_example("README.md-1")
     with InMemoryApp(shop.app) as jobs:

@@ -63,6 +63,7 @@ REQUESTS: Final[dict[str, tuple[str, Callable[[int], dict[str, Any]]]]] = {
     "with a claim": ("modify_and_claim", lambda _: {"modify": inserting(value=LARGE), "claim": {"queues": ["/blog/b"]}}),
     "workflows": ("start_workflow", lambda _: {"workflow": FLOW, "arguments": {"a": LARGE}}),
     "signals": ("signal_workflow", lambda n: {"id": f"flow-{n}", "name": "go", "value": LARGE}),
+    "signals with start": ("signal_workflow", lambda n: {"workflow": FLOW, "key": str(n), "name": "go", "value": LARGE, "start": {}}),
     "locks": ("claim_docs", lambda n: {"sets": [{"namespace": "/blog/a", "key": f"{n} {key:250}"} for key in range(45)]}),
     "deletions": ("delete_history", lambda _: {"queue": "/blog/a", "key": "\x01" * 1_024, "text": "\x01" * 1_024}),
 }  # fmt: skip

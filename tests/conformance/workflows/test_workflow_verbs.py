@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import pytest_asyncio
@@ -93,6 +94,65 @@ async def test_workflow_verbs_agree_on_key_with_several_runs(site):
         (third,) = (await rerun()).inserted
         assert (await send()).id == first.id
         assert (await client.logs(third.id)).inbox.end == 0
+
+
+@pytest.mark.parametrize("site", [raft, postgres, other_shard])
+async def test_update_with_start_needs_insert_and_shows_a_team_only_its_own_answers(site):
+    app, double = raftq.App("/mail"), raftq.Signal("double", int, reply=int)
+
+    @app.workflow
+    async def order(flow) -> None:
+        while (request := await flow.receive(double)).value:
+            request.reply(2 * request.value)
+        request.reject("a secret")
+        flow.restart()
+
+    async def update(team: str, grants: str, value: int, **fields: Any) -> Any:
+        fields |= {"workflow": ORDER, "key": "7", "name": "double", "signal_id": str(value)}
+        sender = token(node, team, f"{grants}:{ORDER}")
+        return await ask(sender, "signal_workflow", **fields, value=value, wait_ms=60_000)
+
+    async with site() as node, client_of(node) as client, serving(app.worker(client=client)):
+        for grants in ("signal", "insert"):
+            with pytest.raises(Refusal, match="permission"):
+                await update("a", grants, 1, start={})
+        assert await client.tasks(ORDER) == []
+        firsts = await asyncio.gather(
+            *[update("a", "insert,signal", 1, start={}) for _ in range(3)]
+        )
+        assert sorted((it.started, it.reply) for it in firsts) == [
+            (False, 2),
+            (False, 2),
+            (True, 2),
+        ]
+        for value, state in [
+            (1, "replied"),
+            (0, "rejected"),
+            (2, "replied"),
+            (1, "replied"),
+            (0, "rejected"),
+        ]:
+            assert (await update("a", "signal", value)).state == state
+            assert (await update("b", "signal,read", value)).state == state
+            other = await update("b", "signal,insert,change,delete", value)
+            assert (other.state, bool(other.reply), "secret" in other.reason) == (
+                "unanswered",
+                False,
+                False,
+            )
+
+
+async def test_senders_to_one_workflow_share_their_reads_and_outlast_each_other(service):
+    id_ = (await ask(service, "start_workflow", workflow=ORDER, arguments={"number": 1})).id
+    send = partial(ask, service, "signal_workflow", id=id_, name="approved", wait_ms=60_000)
+    with mock.patch.object(service, "read", wraps=service.read) as read:
+        first, *others = [asyncio.create_task(send()) for _ in range(100)]
+        await until(lambda: service.quotas.watches.used > 100)
+        first.cancel()
+        async with client_of(service) as client, serving(shop([]).worker(client=client)):
+            assert {it.state for it in await asyncio.gather(*others)} == {"dropped"}
+    assert 0 < read.call_count < 100
+    assert (service.quotas.journal_watches, service.quotas.watches.used) == ({}, 0)
 
 
 async def test_signal_workflow_does_not_know_the_state_after_a_deletion(service):
@@ -313,6 +373,7 @@ async def test_workflow_verbs_leave_plain_job_alone(service):
         ("start_workflow", {"workflow": ORDER, "arguments": {"a": "x" * 2**18}}, "too_large"),
         ("signal_workflow", {"id": "i", "name": "n", "value": "x" * 2**18}, "too_large"),
         ("signal_workflow", {"key": "7", "name": "n"}, "invalid"),
+        ("signal_workflow", {"id": "i", "name": "n", "start": {}}, "invalid"),
         ("workflows", {"id": "i", "state": "failed"}, "invalid"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -51,6 +51,13 @@ async def campaign(flow: raftq.AsyncFlow) -> None:
     await flow.child(delivery)
 
 
+@app.workflow
+async def plan(flow: raftq.AsyncFlow) -> None:
+    upgrade = raftq.Signal("upgrade", bool, reply=str)
+    (await flow.receive(upgrade)).reject("the card has expired")
+    (await flow.receive(upgrade)).reply(HOSTILE)
+
+
 @pytest.fixture
 def worker(shop: Shop) -> Iterator[None]:
     with shop.worker(app):
@@ -138,3 +145,15 @@ def test_dashboard_asks_for_the_step_of_a_fork_that_may_repeat_a_success(shop: S
     dialog.get_by_role("button", name="Fork workflow").click()
     page.wait_for_url(lambda url: failed.id not in url)
     assert shop.client.workflows(id=failed.id)[0].successor in page.url
+
+
+@pytest.mark.usefixtures("worker")
+def test_dashboard_shows_the_answers_to_updates(shop: Shop) -> None:
+    shop.client.put(plan.queue, {})
+    page = shop.open("workflows.html?signal=upgrade")
+    page.locator("table.workflows td a").click()
+    for said in ("was rejected: the card has expired", "has replied"):
+        page.locator(".head").get_by_role("button", name="Send upgrade").click()
+        page.get_by_role("dialog").get_by_role("button", name="Send signal").click()
+        expect(page.locator("body")).to_contain_text(said)
+    expect(page.locator(".signals tbody tr")).to_contain_text(["has expired", "reply"])

@@ -58,6 +58,30 @@ def test_send_with_wait_tells_unread_from_consumed(shop):
     assert re.search(r"signal approved  from ada via \S+  consumed", shown)
 
 
+@pytest.mark.parametrize(
+    ("value", "code", "said"), [("2", 0, "[6]"), ("0", 3, "too few"), ("1", 1, "without replying")]
+)
+def test_send_starts_workflow_and_reports_the_answer_to_an_update(value, code, said):
+    app = raftq.App("/shop")
+
+    @app.workflow
+    def plan(flow, price: int) -> None:
+        request = flow.receive(raftq.Signal("seats", int, reply=list[int]))
+        if request.value > 1:
+            request.reply([price * request.value])
+        elif not request.value:
+            request.reject("too few")
+
+    words = ("send", plan.queue, "seats", value, "--task-key", "k", "--id", "a", "--start")
+    with InMemoryApp(app) as jobs:
+        assert invoke(Opened(jobs.queue), *words, "3").code == 2
+        assert invoke(Opened(jobs.queue), *words, '{"price": 3}').err.startswith("started ")
+        jobs.advance()
+        ran = invoke(Opened(jobs.queue), *words, "{}", "--wait", "1s")
+        assert (ran.code, said in (ran.err if code else ran.out)) == (code, True)
+        assert said in invoke(Opened(jobs.queue), "get", plan.list()[0].id, "-o", "table").out
+
+
 @pytest.mark.parametrize("is_by_path", [False, True])
 def test_cancel_lets_workflow_compensate(shop, is_by_path):
     jobs, handle, log = shop

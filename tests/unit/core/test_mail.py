@@ -231,3 +231,13 @@ def test_import_refuses_suspended_task_that_is_held(table):
     records = [(snapshot.QUEUE, QUEUE, 1, False), (snapshot.WAITING, 1, row)]
     with pytest.raises(MachineError, match="suspended but not delayed"):
         RecordLoader(Machine()).take(records)
+
+
+def test_post_reaches_workflow_that_its_modification_starts_but_no_second_one(table):
+    start = op.Insert(QUEUE, "flow", kind=WORKFLOW, optional=KEYED)
+    assert table.send(start._replace(kind=""), BY_KEY).code == "task_not_found"
+    assert table.accepted(start, BY_KEY).posted == (Posted("flow", True, QUEUE),)
+    assert len(table.inbox()) == 1
+    table.accepted(deleting(table.task("flow")))
+    assert table.send(start, BY_KEY).code == "idempotency_key_reused"
+    assert not table.machine.tasks

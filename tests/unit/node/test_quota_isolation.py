@@ -238,7 +238,8 @@ CLIENTS: Final[dict[str, tuple[Greedy, ...]]] = {
 }
 # The limits that this node cannot reach, or that its honest client does not use.
 TESTED_IN_STORAGE_QUOTAS: Final = {"min_disk_free_bytes", "max_settings", "max_tasks"}
-NOT_SHARED: Final = {"long_journals", "max_unread_bytes"}  # each tenant or workflow has its own
+# Each tenant or workflow has its own. The senders in ``journal_watches`` count as ``watches``.
+NOT_SHARED: Final = {"journal_watches", "long_journals", "max_unread_bytes"}
 GREEDY_CLIENTS: Final = list(dict.fromkeys(take for each in CLIENTS.values() for take in each))
 
 

@@ -109,7 +109,8 @@ def generated(seed: int, size: int) -> Journal:
         events = [
             ["done", number, 1], ["failed", number, {"classes": [], "text": ""}], ["stopped", number],
             ["retry", number, 1, "E"], ["crashed", number], ["requeued", number], ["cancel"],
-            ["redo", [number], "", [], number], ["signal", name, 1, str(at)], ["seen", [f"1:a{at}"]],
+            ["redo", [number], "", [], number], ["signal", name, 1, str(at)],
+            ["seen", [f"1:a{at}"], [], [], [["replied", 1]]],
         ]  # fmt: skip
         commands = [
             [*STEP, "", "", number], ["workflow", "/w", 0, "", f"{at:x}"], ["job", "/j", 0, "", "", 0, number, 1],
@@ -118,7 +119,7 @@ def generated(seed: int, size: int) -> Journal:
         return [
             *[("in", [it]) for it in events], *[("out", [it]) for it in commands], ("cancelled", [number]),
             ("waiting", [["a", str(at)]]), ("read", {f"{number} {name}": True}), ("held", {f"{at} a": True}),
-            ("worker", "w" * 20),
+            ("worker", "w" * 20), ("read", {f"{at} {name}": "update"}), ("replies", {f"{number} {name}": ["replied", 1]}),
         ]  # fmt: skip
 
     def entry(chosen: list[int], numbers: range) -> dict[str, Any]:
@@ -295,3 +296,17 @@ async def test_large_value_is_not_converted_on_the_event_loop(
         await ask(node.service, verb, "msgpack", **fields)
     assert threads
     assert threading.get_ident() not in threads
+
+
+@pytest.mark.parametrize("fmt", ["json", "msgpack"])
+async def test_reply_that_cannot_be_decoded_is_unreadable(fmt):
+    entry = {
+        "t": 1,
+        "in": [["signal", "a", None, "1"]],
+        "replies": {"1 a": ["replied", BEYOND_FLOATS]},
+    }
+    async with running(ManualClock()) as node:
+        await store_dead_letter(node.service, [entry])
+        (report,) = (await READERS["timeline"](node.service, fmt=fmt)).workflows
+        delivery = await READERS["signal"](node.service, fmt=fmt)
+    assert delivery.reply == report.signals[0].reply == UNREADABLE

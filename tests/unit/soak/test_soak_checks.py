@@ -75,7 +75,7 @@ CORRECT: list[Event] = [
     STREAM, e.Returned("answer/1 answer b"), e.Fault("kill", 5, at_s=6),
     e.Forked("quote/1", 2, ["f", "f"], ["a", "b", "c"], ["a", "d", "e"]),
     step("held/1", "review-3", release=3), step("held/1", "pack", release=2), step("held/1", "label", release=4),
-    e.RolledBack("held/1", True),
+    e.RolledBack("held/1", True), e.Updated("cart/1", ["0 a", "1 b"], ["0 a", "1 b"], ["1 b", "0 a"]),
     e.DiskFilled(20, 40, True, True), e.Request("tasks", "put", 34, "done", at_s=35),
     e.Searched("charge/1", "x", ["x"], False), e.Searched("charge/2", "x", [], True),
     e.Restored(2, 3, ["large/1"], []), e.Restored(11, 12, [], []),
@@ -125,6 +125,8 @@ DOCTORED = [
     ("wrong fork", plus(e.Forked("quote/2", 1, ["f", "g"], ["a"], ["b"]))),
     ("wrong fork", plus(e.Forked("quote/2", 1, ["f"], ["a"], ["a"]))),
     ("wrong fork", plus(e.Forked("quote/2", 2, ["f"], ["a", "b"], ["c", "d"]))),
+    ("wrong update", plus(e.Updated("cart/2", ["0 a"], ["0 b"], ["0 a"]))),
+    ("wrong update", plus(e.Updated("cart/2", ["0 a"], ["0 a"], ["0 a", "0 b"]))),
     ("wrong rollback", plus(e.RolledBack("held/2", False))),
     ("wrong rollback", plus(step("held/1", "label", release=2))),
     ("full disk", plus(e.DiskFilled(20, 40, False, True))),
@@ -182,7 +184,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 24 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 25 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),

@@ -4,7 +4,7 @@ from msgspec import Raw
 
 from raftq.wire import streams
 from raftq.wire.journal import signals
-from raftq.wire.journal.entries import Entry, Seen, Signal
+from raftq.wire.journal.entries import Entry, Seen, Signal, UpdateReply
 from raftq.wire.task_logs import LogRecord
 
 
@@ -33,10 +33,13 @@ def test_signal_log_follows_the_notes_of_the_entries():
 
 def test_signal_log_remembers_the_signals_before_a_restart():
     unread, consumed, dropped = (paid(id_) for id_ in "abc")
-    ids = [it.identity() for it in (unread, consumed, dropped)]
-    log = signals.SignalLog([Entry(1, [unread, Seen(ids, ids[2:]), consumed])])
-    assert states_of(log) == ["unread"]
-    assert [state for state, _ in log.earlier.values()] == ["consumed", "dropped"]
+    ids = [it.identity() for it in (consumed, dropped)]
+    entries = [Entry(1, [unread, Seen(ids, ids[1:]), consumed])]
+    assert states_of(signals.SignalLog(entries)) == ["unread"]
+    found = [
+        signals.SignalLog(entries, [it]).by_identity[it.identity()] for it in (consumed, dropped)
+    ]
+    assert [it.state for it in found] == ["consumed", "dropped"]
 
 
 def test_settle_drops_only_signals_that_will_never_be_read():
@@ -62,10 +65,32 @@ def test_server_sent_event_has_its_value_on_one_line():
 
 def test_signal_log_with_only_keeps_no_other_signal():
     others = [paid("a"), Signal("sent", Raw(b"1"), "b"), Seen([paid("c").identity()])]
-    log = signals.SignalLog([Entry(1, [*others, paid("b")], read={"2 paid": True})], paid("b"))
-    assert (states_of(log), log.earlier, log.digest) == (["consumed"], {}, paid().digest())
+    log = signals.SignalLog([Entry(1, [*others, paid("b")], read={"2 paid": True})], [paid("b")])
+    assert (states_of(log), len(log.by_identity), *log.digests.values()) == (
+        ["consumed"],
+        1,
+        paid().digest(),
+    )
 
 
 def test_signal_log_finds_the_digest_of_a_signal_before_the_restart():
     seen = Seen([paid("a").identity(), paid("b").identity()], digests=["one", "two"])
-    assert signals.SignalLog([Entry(1, [seen])], only=paid("b")).digest == "two"
+    assert signals.SignalLog([Entry(1, [seen])], only=[paid("b")]).digests == {seen.ids[1]: "two"}
+
+
+def test_signal_log_takes_no_answer_back():
+    read = {f"{number} paid": "update" for number in (1, 2, 3)}
+    none, reply = UpdateReply("unanswered"), UpdateReply("replied", Raw(b"7"))
+    log = signals.SignalLog([Entry(1, [paid()] * 3, read=read, replies={"1 paid": reply})])
+    log.add_entry(Entry(2, read=read, replies={"1 paid": none, "2 paid": none, "9 paid": reply}))
+    assert states_of(log) == ["replied", "unanswered", "pending"]
+    signals.settle(log.signals, "cancelled", can_requeue=False)
+    assert states_of(log) == ["replied", "unanswered", "unanswered"]
+
+
+def test_signal_log_finds_the_answer_and_its_sender_before_the_restart():
+    seen = Seen(
+        [paid("a").identity()], replies=[UpdateReply("rejected", reason="no", sender="web")]
+    )
+    (signal,) = signals.SignalLog([Entry(1, [seen])], [paid("a")]).by_identity.values()
+    assert (signal.state, signal.reason, signal.sender) == ("rejected", "no", "web")

@@ -255,7 +255,11 @@ def _details(record: "HistoryRecord") -> "Iterator[str]":
         )
     for signal in record.signals:
         yield _line(
-            "signal", local_clock(signal.at), signal.name, signal_summary(signal), signal.value
+            "signal",
+            local_clock(signal.at),
+            signal.name,
+            signal_summary(signal),
+            signal.value + (signal.reply and f"  reply {signal.reply}"),
         )
     for attempt in record.attempts:
         start = local_clock(attempt.started) if attempt.started else "?"

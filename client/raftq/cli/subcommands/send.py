@@ -1,11 +1,11 @@
-"""``raftq send``: send a signal, which a workflow awaits with ``flow.receive(NAME)``."""
+"""``raftq send``: send a signal or an update, which a workflow awaits with ``flow.receive(NAME)``."""
 
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftq.cli.commands import Subcommand
-from raftq.cli.error_messages import NOTHING, OK, OUTCOME_UNKNOWN
+from raftq.cli.error_messages import CONFLICT, ERROR, NOTHING, OK, OUTCOME_UNKNOWN
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.option_types import DURATION
 from raftq.wire.command_line import command_line
@@ -13,6 +13,7 @@ from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Client
+    from raftq.wire.workflows import DeliveryReply
 
 
 @click.command(
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
         "raftq send 4x2k9f01 approval true --by ada --wait 10s",
         "raftq send /shop/order paid --task-key order-17",
         """raftq send 4x2k9f01 decision '{"refund": 20}'""",
+        """raftq send /shop/plan seats 5 --task-key acme --start '{"customer": "acme"}' --wait 10s""",
     ),
 )
 @click.argument("id_", metavar="ID|FUNCTION")
@@ -33,9 +35,14 @@ if TYPE_CHECKING:
 @click.option(
     "--task-key", default="", help="Send it to the workflow of FUNCTION that has this key."
 )
+@click.option(
+    "--start", metavar="JSON", help="If no workflow has the key, start one with these arguments."
+)
 @click.option("--by", default="", help="The person for whom you send it, shown in the timeline.")
 @click.option(
-    "--wait", type=DURATION, help="Wait up to this long until the workflow has consumed it."
+    "--wait",
+    type=DURATION,
+    help="Wait up to this long until the workflow has consumed or answered it.",
 )
 @connection_options
 @click.pass_obj
@@ -51,12 +58,19 @@ def command(
 ) -> int:
     """Send the signal NAME to a workflow, even before it waits for it.
 
-    VALUE is JSON or plain text, by default true. The exit code is 4 if the signal is dropped, as when the
-    workflow has ended or failed, and 7 if it is still unread after --wait.
+    VALUE is JSON or plain text, by default true. With --wait, the reply to an update is printed as JSON. The exit
+    code is 3 if the update is rejected, 1 if it is consumed and gets no reply, 4 if the signal is dropped, as when
+    the workflow has ended or failed, and 7 if it can still be read or answered.
     """
     from raftq.cli.subcommands.put import parse_value
     from raftq.errors import OutcomeUnknown
+    from raftq.wire.workflows import WorkflowStart
 
+    if options["start"] is not None:
+        arguments = parse_value(options["start"].encode())
+        if not (task_key and isinstance(arguments, dict)):
+            raise click.UsageError("--start needs --task-key, and the arguments as a JSON object.")
+        options["start"] = WorkflowStart(arguments=arguments)
     answer = parse_value(value.encode())
     is_plain_text = answer == value  # it is not JSON, such as no or False
     if is_plain_text and value.lower() in {"false", "none", "no", "n"}:
@@ -70,16 +84,25 @@ def command(
             reply = client.signal_workflow(name, answer, **selection, **options, wait=wait or 0)
         except OutcomeUnknown as error:
             return _undecided(error.detail, options["signal_id"] or error.idempotency_key)
-    why = f": {printable(reply.reason)}" if reply.reason else ""
-    if not reply.accepted:
-        click.echo(f"dropped{why}", err=True)
-        return NOTHING
-    if awaited and name not in awaited and reply.state != "consumed":
+    if reply.started:
+        invocation.say(f"started {reply.id}")
+    if awaited and name not in awaited and reply.accepted and (reply.state or "unread") == "unread":
         invocation.say(f"the workflow is waiting for {printable(' or '.join(awaited))}")
-    if reply.state in ("unread", "unknown"):
-        return _undecided(f"sent, but its state is {reply.state}{why}", reply.signal_id or "")
-    click.echo(reply.state or "sent", err=True)
-    return OK
+    return _report(reply)
+
+
+def _report(reply: "DeliveryReply") -> int:
+    from raftq.cli.output import json_text
+
+    state = reply.state or ("sent" if reply.accepted else "dropped")
+    why = f": {printable(reply.reason)}" if reply.reason else ""
+    if state in ("unread", "pending", "stalled", "unknown"):
+        return _undecided(f"sent, but its state is {state}{why}", reply.signal_id or "")
+    if state == "replied":
+        click.echo(json_text(reply.reply))
+    else:
+        click.echo(state + why, err=True)
+    return {"dropped": NOTHING, "rejected": CONFLICT, "unanswered": ERROR}.get(state, OK)
 
 
 def _undecided(what: str, signal_id: str) -> int:

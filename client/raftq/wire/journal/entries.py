@@ -31,6 +31,8 @@ MAX_JOURNAL_BYTES: Final = 16 * 2**20
 MAX_UNREAD_BYTES: Final = 2**20  # of the signals in a journal, and again of those in an inbox
 SIGNAL_BYTES: Final = 400  # counted for each of them, because it may take an entry of its own
 MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
+MAX_CARRIED_REPLY_BYTES: Final = 256 * 1024  # and so much of the newest replies to them
+MAX_REPLY_BYTES: Final = 64 * 1024  # of one reply, and of several in one entry
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
 MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
 MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
@@ -72,6 +74,15 @@ class ChildResult(Struct, omit_defaults=True):
     """Whether the child is a workflow that a requeue of its parent can continue."""
     began: int = 0
     """When a worker began the job's last attempt, or the workflow's body; 0 if no Python worker has run it."""
+
+
+class UpdateReply(Struct, array_like=True, omit_defaults=True):
+    """What became of an update that the body has received. Only :class:`Seen` has ``expired`` ones, and the ``sender``."""
+
+    state: Literal["replied", "rejected", "unanswered", "expired"]
+    value: Raw = field(default_factory=lambda: Raw(b"null"))
+    reason: str = ""
+    sender: str = ""
 
 
 def failed_child_refusal(id_: str, parent: str) -> str:
@@ -139,6 +150,8 @@ class Seen(_Event):
     dropped: list[str] = field(default_factory=list)
     digests: list[str] = field(default_factory=list)
     """For each of ``ids``, its ``Signal.digest``."""
+    replies: list[UpdateReply | None] = field(default_factory=list)
+    """For each of ``ids``, its reply if it is an update."""
 
 
 class Redo(_Event):
@@ -279,8 +292,13 @@ class Entry(Struct, omit_defaults=True):
     """The claimant that has written this entry and the following ones; only in the first entry of a claim."""
     cancelled: list[int] = field(default_factory=list)
     """The numbers of the timers that the body has cancelled."""
-    read: dict[str, bool] = field(default_factory=dict)
-    """Whether each signal that the body has read had the type it asked for. "2 paid" is the second with that name."""
+    read: dict[str, bool | Literal["update"]] = field(default_factory=dict)
+    """Whether each signal that the body has read had the type it asked for. "2 paid" is the second with that name.
+
+    "update" says that it had, and that the body owes a reply.
+    """
+    replies: dict[str, UpdateReply] = field(default_factory=dict)
+    """The replies to updates that this entry or an earlier one has read."""
     dropped: dict[str, str] = field(default_factory=dict)
     """For the first few signals in ``read`` that had another type, the error."""
     held: dict[str, bool] = field(default_factory=dict)
@@ -377,12 +395,13 @@ def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
     """Decode a journal that any client may have written. No function that reads the result raises for its content.
 
     The result ends before an entry that no worker could have written, because the later ones may refer to its commands.
-    It has at most ``max_items`` entries, events and commands together. Its values are ``Raw``, except for numbers.
+    It has at most ``max_items`` entries, events, commands and replies. Its values are ``Raw``, except for numbers.
     """
     entries, count = list[Entry](), 0
     with suppress(msgspec.MsgspecError, RecursionError):
         for entry in map(decode_entry, texts):
             max_items -= 1 + len(entry.events) + len(entry.commands) + len(entry.cancelled)
+            max_items -= len(entry.replies)
             if max_items < 0 or not _is_valid(entry, count):
                 break
             _encode_values(entry)

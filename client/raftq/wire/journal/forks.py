@@ -212,7 +212,7 @@ def later_signals(entries: Sequence[Entry], step: int) -> tuple[list[wire.Signal
     kept = len(SignalLog([*cut.head, *cut.tail]).signals)
     later = SignalLog(entries).signals[kept:]
     is_full = any(isinstance(event, wire.Full) for event in _events_of(entries))
-    lost = {it.name for it in later if is_full or it.state == "consumed"}
+    lost = {it.name for it in later if is_full or it.state not in ("unread", "dropped")}
     unread = [it for it in later if it.state == "unread" and it.name not in lost]
     return [wire.Signal(it.name, it.value, it.id, it.sender, it.by) for it in unread], sorted(lost)
 

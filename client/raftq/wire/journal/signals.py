@@ -1,4 +1,4 @@
-"""Decide from a journal whether each signal is consumed, unread or dropped. Pure.
+"""Decide from a journal whether each signal is consumed, unread or dropped, and how an update was answered. Pure.
 
 Timelines, the job history and senders that wait all use this rule. The body reads the signals of one name in order, so
 an entry's notes can name one by its number: "2 paid" is the second with that name.
@@ -6,15 +6,17 @@ an entry's notes can name one by its number: "2 paid" is the second with that na
 
 from collections import Counter
 from collections.abc import Iterable
-from itertools import zip_longest
 from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import Raw, Struct
+from msgspec.structs import replace
 
-from raftq.wire.journal.entries import Entry, Seen, Signal
+from raftq.wire.journal.entries import Entry, Seen, Signal, UpdateReply
 from raftq.wire.task_logs import LogRecord
 
-SignalState: TypeAlias = Literal["consumed", "unread", "dropped"]
+SignalState: TypeAlias = Literal[
+    "consumed", "unread", "dropped", "pending", "replied", "rejected", "unanswered"
+]
 
 _ENDED: Final = "the workflow has ended without reading it"
 _FAILED: Final = "the workflow has failed without reading it"
@@ -22,6 +24,13 @@ _AWAITS_REQUEUE: Final = "the workflow has failed, and can read it only after a 
 _WRONG_TYPE: Final = "its value does not have the expected type"
 _HELD: Final = "it went to a receive that the workflow has not waited for"
 _BEFORE_RESTART: Final = "the workflow has discarded it, and has restarted since"
+_RESTARTED: Final = "the workflow has restarted without replying"
+_EXPIRED: Final = "the workflow has restarted, and no longer has the reply"
+_NO_REPLY: Final = {  # by the state of the workflow
+    "finished": "the workflow has finished without replying",
+    "cancelled": "the workflow was cancelled before it replied",
+    "failed": "the workflow has failed before it replied",
+}
 
 
 class ReceivedSignal(Struct, kw_only=True):
@@ -30,6 +39,9 @@ class ReceivedSignal(Struct, kw_only=True):
     ``sender`` is the name of the sender's token, or its claimant on a node without tokens. ``by`` is the person for whom
     it has acted, which nothing verifies. ``consumed`` means that the body has received the value. A ``dropped`` signal
     will never be received, and ``reason`` says why. An ``unread`` one can have a reason too.
+
+    An update that the body has received is not ``consumed`` but ``pending``. It then becomes ``replied``, with the
+    ``reply``, or else ``rejected`` or ``unanswered``, with a ``reason``.
     """
 
     name: str
@@ -40,6 +52,7 @@ class ReceivedSignal(Struct, kw_only=True):
     at: int
     state: SignalState = "unread"
     reason: str = ""
+    reply: Any = None
 
 
 def event_of(record: LogRecord) -> Signal:
@@ -58,20 +71,23 @@ def received(event: Signal, at: int) -> ReceivedSignal:
 class SignalLog:
     """The signals of one journal, oldest first, without duplicates. Give it the entries in order.
 
-    With ``only``, it keeps nothing but the signal with that identity, so its size does not grow with the journal.
+    With ``only``, it keeps nothing but the signals with the identities of those, without values, so its size
+    does not grow with the journal.
     """
 
-    def __init__(self, entries: Iterable[Entry] = (), only: Signal | None = None) -> None:
-        self._only = only
+    def __init__(self, entries: Iterable[Entry] = (), only: Iterable[Signal] = ()) -> None:
+        self._only = {signal.identity(): signal for signal in only}
+        self._names = {signal.name for signal in self._only.values()}
         self.signals: list[ReceivedSignal] = []
         self.by_identity: dict[str, ReceivedSignal] = {}
-        self.earlier: dict[str, tuple[SignalState, str]] = {}
-        """By identity, the state and the reason of the signals that were read before the last restart."""
-        self.digest = ""
-        """That of the value which ``only`` has in the journal, or had before the last restart."""
+        """With ``only``, it has those signals even if they were read before the last restart."""
+        self.digests: dict[str, str] = {}
+        """By identity, those of the values which ``only`` have in the journal, or had before the last restart."""
         self.carried_ids = 0
         """How many identities the last restart has kept."""
         self._by_number: dict[str, ReceivedSignal] = {}
+        self._earlier: set[str] = set()  # the identities from before the last restart
+        self._updates: set[str] = set()  # by number
         self._counts = Counter[str]()
         for entry in entries:
             self.add_entry(entry)
@@ -83,43 +99,61 @@ class SignalLog:
                 self.add_signal(event, entry.time)
             elif isinstance(event, Seen):
                 self._add_seen(event)
+        self._apply_notes(entry)
+
+    def _apply_notes(self, entry: Entry) -> None:
         for number, has_type in entry.read.items():
+            if number not in self._by_number:
+                continue
+            if has_type == "update":
+                self._updates.add(number)
             if not has_type:
                 self._mark(number, "dropped", entry.dropped.get(number, _WRONG_TYPE))
-            elif number in self._by_number and self._by_number[number].reason != _HELD:
+            elif self._by_number[number].reason != _HELD:
                 self._mark(number, "consumed")
         for number, is_held in entry.held.items():
             self._mark(number, "unread" if is_held else "consumed", _HELD if is_held else "")
+        for number, reply in entry.replies.items():
+            signal = self._by_number.get(number)
+            if signal and (reply.state != "unanswered" or signal.state == "pending"):
+                _answer(signal, reply)
 
     def _add_seen(self, seen: Seen) -> None:
         self.carried_ids += len(seen.ids)
+        if not self._only:
+            self._earlier.update(seen.ids)
         dropped = set(seen.dropped)
-        only = None if self._only is None else self._only.identity()
-        for identity, digest in zip_longest(seen.ids, seen.digests, fillvalue=""):
-            if identity == only:
-                self.digest = digest
-            if only in (None, identity) and identity not in self.by_identity:
-                is_dropped = identity in dropped
-                self.earlier[identity] = (
-                    ("dropped", _BEFORE_RESTART) if is_dropped else ("consumed", "")
-                )
+        for at, identity in enumerate(seen.ids):
+            if identity not in self._only:
+                continue
+            signal = self.by_identity[identity] = received(self._only[identity], 0)
+            signal.state = "consumed"
+            self.digests[identity] = seen.digests[at] if at < len(seen.digests) else ""
+            if identity in dropped:
+                signal.state, signal.reason = "dropped", _BEFORE_RESTART
+            elif at < len(seen.replies) and (reply := seen.replies[at]):
+                signal.sender = reply.sender
+                _answer(signal, reply)
 
     def _mark(self, number: str, state: SignalState, reason: str = "") -> None:
-        if signal := self._by_number.get(number):
-            signal.state, signal.reason = state, reason
+        """After a requeue, an entry repeats earlier notes, which must not take an answer back."""
+        signal = self._by_number.get(number)
+        if signal and signal.state not in ("replied", "rejected"):
+            is_pending = state == "consumed" and number in self._updates
+            signal.state, signal.reason = "pending" if is_pending else state, reason
 
     def add_signal(self, event: Signal, at: int) -> None:
         """Add an unread signal, unless it is a duplicate."""
         identity, only = event.identity(), self._only
-        is_duplicate = identity in self.by_identity or identity in self.earlier
-        if is_duplicate or (only is not None and event.name != only.name):
+        is_duplicate = identity in self.by_identity or identity in self._earlier
+        if is_duplicate or (only and event.name not in self._names):
             return
         self._counts[event.name] += 1
-        if only is not None:
-            if event.id != only.id:
+        if only:
+            if identity not in only:
                 return
             # A ``Raw`` would keep the text of its whole entry.
-            self.digest, event = event.digest(), only
+            self.digests[identity], event = event.digest(), replace(event, value=Raw())
         signal = received(event, at)
         self.signals.append(signal)
         self._by_number[f"{self._counts[event.name]} {event.name}"] = signal
@@ -127,11 +161,21 @@ class SignalLog:
             self.by_identity[identity] = signal
 
 
+def _answer(signal: ReceivedSignal, reply: UpdateReply) -> None:
+    signal.state = "unanswered" if reply.state == "expired" else reply.state
+    signal.reason = reply.reason or {"unanswered": _RESTARTED, "expired": _EXPIRED}.get(
+        reply.state, ""
+    )
+    signal.reply = reply.value.copy() if reply.state == "replied" else None
+
+
 def settle(signals: Iterable[ReceivedSignal], state: str, *, can_requeue: bool) -> None:
-    """Drop the unread signals that a workflow in this ``state`` will never read. They must be from its whole journal."""
-    if state not in ("finished", "cancelled", "failed"):
+    """Mark the signals that a workflow in this ``state`` will not read or answer. They must be from its whole journal."""
+    if state not in _NO_REPLY:
         return
     for signal in signals:
+        if signal.state == "pending":
+            signal.state, signal.reason = "unanswered", _NO_REPLY[state]
         if signal.state != "unread":
             continue
         if state == "failed" and can_requeue:

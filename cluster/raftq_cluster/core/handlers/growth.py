@@ -249,8 +249,10 @@ class _Tally:
         amounts += [(emit.id, streams.bytes_of(emit)) for emit in starmap(op.Emit, more.emits)]
         for id_, log, position in more.trims:
             amounts.append((id_, -state.logs_of(id_).log(log).bytes_before(position)))
+        started = mail.started_by(state, modify)
         for post in starmap(op.Post, more.posts):
-            task = mail.recipient(state, post)
+            task: mail.Recipient | None = mail.recipient(state, post)
+            task = started.get((post.queue, post.key)) if task is None else task
             if task is None:
                 self.growth.is_complete = False
             elif mail.receipt(task).accepted or task.id in self._places:  # it may be requeued

@@ -9,6 +9,7 @@ or delete is refused. So a suspended task has no unread mail, and a workflow doe
 
 A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
 signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
+If the key is free, the signal goes to the workflow that its modification inserts, unless it is such a repeat.
 
 A full journal fails its workflow, so a sender must be refused before that. The inbox has a limit. The holder moves all
 mail into the journal, and only it knows how much of that the body has not read. If that is too much, its append names the
@@ -18,11 +19,17 @@ signals that the body still wants (``only_signals``).
 from collections.abc import Sequence
 from hashlib import blake2b
 from itertools import starmap
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftq.wire.names import work_queue_of
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import WORKFLOW, is_suspended, reason_code_of, with_fields
+from raftq_cluster.core.field_types import (
+    WORKFLOW,
+    is_suspended,
+    key_of,
+    reason_code_of,
+    with_fields,
+)
 from raftq_cluster.core.log_records import MAIL_BYTES, SIGNAL, LogRecord
 from raftq_cluster.core.outcomes import (
     CHANGE,
@@ -43,6 +50,8 @@ from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
+
+Recipient: TypeAlias = Task | op.Insert
 
 MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.journal.entries``
 _RECORD_BYTES: Final = 400  # likewise: counted for each record, which limits their number
@@ -68,11 +77,12 @@ def sender_of(operation: op.Modify) -> str:
 
 
 def recipients(
-    state: State, posts: Sequence[op.Post], grants: Grants | None
-) -> list[Task] | Refused:
+    state: State, operation: op.Modify, grants: Grants | None
+) -> list[Recipient] | Refused:
     """Return the workflow that each post goes to, or a refusal. ``grants`` is None if the caller may do everything."""
-    found = []
-    for post in starmap(op.Post, posts):
+    found: list[Recipient] = []
+    started = started_by(state, operation)
+    for post in starmap(op.Post, op.more_of(operation).posts):
         task = recipient(state, post)
         queue = post.queue or ("" if task is None else _function_of(task))
         if grants is not None and queue and not allows_signal(grants, queue, post.name):
@@ -82,11 +92,28 @@ def recipients(
                 )
                 return Refused("forbidden", detail)
             task = None  # it is hidden; see ``authorization``
-        if task is None:
+        if task is not None:
+            found.append(task)
+        elif post.id or (post.queue, post.key) not in started:
             which = post.id or f"{post.queue} with the key {post.key!a}"
             return Refused("task_not_found", f"there is no workflow {which}")
-        found.append(task)
+        elif earlier := _stored_receipt(state, _receipt_key(post)):
+            detail = f"the signal has already gone to {earlier.id}, which no longer has the key"
+            return Refused("idempotency_key_reused", detail)
+        else:
+            found.append(started[post.queue, post.key])
     return found
+
+
+def started_by(state: State, operation: op.Modify) -> dict[tuple[str, str], op.Insert]:
+    """Return the workflows that a modification with posts inserts under a free key, by function and key."""
+    started = {}
+    for insert in starmap(op.Insert, operation.inserts if op.more_of(operation).posts else ()):
+        queue, key = insert.queue, key_of(insert.optional)
+        is_workflow = insert.kind == WORKFLOW and work_queue_of(queue) == queue
+        if key and is_workflow and not state.task_keys.is_in_use(queue, key):
+            started[queue, key] = insert
+    return started
 
 
 def recipient(state: State, post: op.Post) -> Task | None:
@@ -102,11 +129,13 @@ def _function_of(task: Task) -> str:
     return work_queue_of(task.shared.origin or task.queue.name)
 
 
-def receipt(task: Task) -> Posted:
+def receipt(task: Recipient) -> Posted:
     """Return the outcome of a post to a task. One that was cancelled before it began will never read it.
 
     A dead letter accepts none either: it would read the signal only if an operator requeued it.
     """
+    if not isinstance(task, Task):
+        return Posted(task.id, True, task.queue)
     is_over = task.pos == DELETED or task.has_ended() or task.is_cancelled()
     return Posted(task.id, not (is_over or task.is_dead_lettered()), task.queue.name)
 
@@ -117,7 +146,9 @@ def bytes_of(post: op.Post, operation: op.Modify) -> int:
     return MAIL_BYTES + len(post.value) + len(texts.encode())
 
 
-def backlog_refusal(state: State, operation: op.Modify, tasks: Sequence[Task]) -> Refused | None:
+def backlog_refusal(
+    state: State, operation: op.Modify, tasks: Sequence[Recipient]
+) -> Refused | None:
     """Refuse the posts to the ``tasks`` if one of these has too much unread mail."""
     sizes: dict[str, int] = {}
     changed = {change[CHANGE_ID] for change in operation.changes}  # a dead letter may be requeued
@@ -138,11 +169,12 @@ def backlog_refusal(state: State, operation: op.Modify, tasks: Sequence[Task]) -
     return None
 
 
-def deliver(state: State, operation: op.Modify, tasks: Sequence[Task]) -> tuple[Posted, ...]:
+def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> tuple[Posted, ...]:
     """Apply the posts of a modification. Call this last, because its other parts may end or suspend the ``tasks``."""
     sender = sender_of(operation)
     receipts = []
-    for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
+    for post, to in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
+        task = to if isinstance(to, Task) else state.tasks[to.id]
         key = _receipt_key(post)
         earlier = _stored_receipt(state, key)
         posted = earlier if earlier and earlier.id != task.id else receipt(task)

@@ -56,7 +56,6 @@ from raftq_cluster.core.positions import (
     INSERT_OPTIONS,
 )
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 
@@ -83,7 +82,7 @@ class _Checked:
         self.hidden = hidden
         self.is_plain = is_plain
         self.cancellations: dict[int, str] = {}  # see ``live_workflows.split_cancellations``
-        self.recipients: list[Task] = []  # of the posts
+        self.recipients: list[mail.Recipient] = []  # of the posts
 
 
 def modify(state: State, operation: op.Modify) -> Outcome:  # noqa: C901, PLR0911 - the fast paths are inlined
@@ -280,7 +279,7 @@ def _check(state: State, operation: op.Modify) -> _Checked | Refused:
     checked = _Checked(operation, keys, hidden, is_plain)
     checked.cancellations = cancellations
     if operation.more:
-        recipients = mail.recipients(state, op.more_of(operation).posts, header.grants)
+        recipients = mail.recipients(state, operation, header.grants)
         if isinstance(recipients, Refused):
             return recipients
         checked.recipients = recipients

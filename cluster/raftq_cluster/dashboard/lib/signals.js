@@ -16,7 +16,7 @@ const MAX_LABEL = 24 // characters of a name on a button; the dialog shows all
 const WAIT_MS = 10_000 // less than the timeout of a request
 const MAX_SHOWN = 50 // the newest
 const MAX_VALUE = 500 // characters
-const MARKS = { consumed: 'finished', unread: 'waiting', dropped: 'gone' }
+const MARKS = { consumed: 'finished', unread: 'waiting', dropped: 'gone', pending: 'running', replied: 'finished', rejected: 'cancelled', unanswered: 'failed' }
 
 // json(value) returns a value's text.
 export const signalsSection = (signals, json) => section('Signals',
@@ -26,7 +26,9 @@ export const signalsSection = (signals, json) => section('Signals',
       <td class="name"><b>${signal.name}</b></td>
       <td class="corner">${state(MARKS[signal.state], signal.state)}</td>
       <td class="name">${signal.by || signal.sender}${signal.by && html`<p class="note">via ${signal.sender}</p>`}</td>
-      <td class="fill"><code>${json(signal.value).slice(0, MAX_VALUE)}</code>${signal.reason && html`<p class="note">${signal.reason}</p>`}</td>
+      <td class="fill"><code>${json(signal.value).slice(0, MAX_VALUE)}</code>
+        ${signal.state === 'replied' && html`<p class="note">reply <code>${json(signal.reply).slice(0, MAX_VALUE)}</code></p>`}
+        ${signal.reason && html`<p class="note">${signal.reason}</p>`}</td>
       <td class="n none wide">${time(signal.at)}</td>
     </tr>`)))
 
@@ -36,11 +38,15 @@ export const signalButtons = ({ id, workflow, waits: { signals = [] } = {} }, ki
   return button('signal', `Send ${name.length > MAX_LABEL ? `${name.slice(0, MAX_LABEL)}…` : name}`, { kind, requires, value: JSON.stringify([id, name]) })
 })
 
-const outcomeOf = (name, { id, state: fate, reason }) => ({
+const outcomeOf = (name, { id, state: fate, reason, reply = null }) => ({
   consumed: `${name} sent: ${id} has consumed it`,
   unread: `${name} is stored, but ${id} has not read it yet. It may still be dropped`,
+  pending: `${id} has consumed ${name}, but has not answered yet`,
+  replied: `${name} sent: ${id} has replied ${JSON.stringify(reply).slice(0, MAX_VALUE)}`,
+  unanswered: `${id} has consumed ${name}, but there is no reply: ${reason}`,
+  stalled: `${name} is stored, but ${reason}`,
   unknown: `${name} is stored, but whether ${id} has consumed it is unknown`,
-})[fate] ?? `${name} was dropped: ${reason}`
+})[fate] ?? `${name} was ${fate}: ${reason}`
 
 const booleanField = (value) => html`<fieldset><legend class="sr-only">Value</legend>${[true, false].map((each) => html`
   <label><input type="radio" name="value" value="${String(each)}" ${each === value && html`checked`}>${each ? 'Yes (true)' : 'No (false)'}</label>`)}

@@ -78,12 +78,12 @@ const timerRow = (step, steps) => ({
   bars: [bar('wait', step.started, step.ended)],
 })
 
-const SIGNAL_FATES = { consumed: '', dropped: ', dropped', unread: ', unread' }
+export const isConsumed = ({ state }) => state !== 'unread' && state !== 'dropped'
 export const personOf = ({ by, sender }) => by || sender
 
 function waitRow({ names, state, started, ended, timer }, n, steps, signals) {
   const arrived = signals.filter(({ name, at }) => names.includes(name) && at >= started && at <= (ended || Infinity))
-  const answer = arrived.findLast((signal) => signal.state === 'consumed')
+  const answer = arrived.findLast(isConsumed)
   const deadline = deadlineOf(steps[timer - 1])
   return {
     id: `wait ${n}`,
@@ -98,7 +98,7 @@ function waitRow({ names, state, started, ended, timer }, n, steps, signals) {
     started,
     ended,
     bars: [bar('wait', started, ended)],
-    signals: arrived.map((signal) => ({ ...signal, title: `${signal.name} from ${personOf(signal)}${SIGNAL_FATES[signal.state]}` })),
+    signals: arrived.map((signal) => ({ ...signal, title: `${signal.name} from ${personOf(signal)}${signal.state === 'consumed' ? '' : `, ${signal.state}`}` })),
   }
 }
 

@@ -6,7 +6,7 @@ import { details } from './components.js'
 import { parse } from './api.js'
 import { now } from './cluster.js'
 import { taskPage } from './routes.js'
-import { personOf, time, timelineRows, WORK } from './steps.js'
+import { isConsumed, personOf, time, timelineRows, WORK } from './steps.js'
 import { timeScale } from './time-scale.js'
 
 const ROWS = 50 // at first, the newest; and per click
@@ -75,7 +75,7 @@ function track({ bars, failures = [], signals = [] }, { x, to }) {
     })}
     ${failures.slice(1).map((at) => html`<rect class="failed" x="${x(at) - 1}" width="${MIN_BAR}" height="${BAR}" rx="1"/>`)}
     ${signals.map((signal) => html`
-      <circle class="${signal.state}" cx="${x(signal.at)}" cy="${middle}" r="5"><title>${signal.title}</title></circle>`)}
+      <circle class="${isConsumed(signal) ? 'consumed' : signal.state}" cx="${x(signal.at)}" cy="${middle}" r="5"><title>${signal.title}</title></circle>`)}
   </svg>`
 }
 

@@ -21,7 +21,7 @@ from raftq.wire import documents as wire
 from raftq.wire import workflows as api
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
-from raftq.wire.job_header import HEADER
+from raftq.wire.job_header import HEADER, ZONES
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_JOURNAL_BYTES, Waits, valid_entries
 from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
@@ -58,6 +58,7 @@ Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int
 
 MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
 _ID_BYTES: Final = 10
+_START_HEADER: Final = {ZONES, "traceparent", "tracestate"}  # the fields that a start can set
 _MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
 # Of a journal. Workers stay below these, also with their reserve for compensations.
@@ -207,7 +208,7 @@ def _json(value: object, field: str) -> Raw:
 
 
 def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
-    """Build a modification with one part. An error names the field without that part."""
+    """Build a modification for a verb. An error names the field without its part."""
     try:
         return requests.modify_of(service, modify, "json")
     except Refusal as refusal:
@@ -221,22 +222,29 @@ def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
 def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format) -> Operation:
     """Build the insert that starts a workflow. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
     _check_function(document.workflow)
-    if HEADER in document.arguments:
-        raise Refusal("invalid", "# is not the name of an argument", field="arguments")
-    value = _json(document.arguments, "arguments")
-    check_payload(bytes(value), "arguments")
-    insert = wire.Insert(
-        queue=document.workflow,
-        value=value,
-        kind="workflow",
-        key=document.key,
-        if_key_exists="keep",
-        delay_ms=document.delay_ms,
-        priority=document.priority,
-        group=document.group,
-    )
+    insert = _insert_of(document, document.workflow, document.key)
     modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
     return _operation_of(service, modify)
+
+
+def _insert_of(start: api.WorkflowStart, workflow: str, key: str) -> wire.Insert:
+    header = start.arguments.get(HEADER, {})
+    if not (isinstance(header, dict) and header.keys() <= _START_HEADER):
+        raise Refusal("invalid", "# is not the name of an argument", field="arguments")
+    value = _json(start.arguments, "arguments")
+    check_payload(bytes(value), "arguments")
+    return wire.Insert(
+        queue=workflow,
+        value=value,
+        kind="workflow",
+        key=key,
+        if_key_exists="keep",
+        delay_ms=start.delay_ms,
+        priority=start.priority,
+        group=start.group,
+        keep_ms=start.keep_ms,
+        expires_ms=start.expires_ms,
+    )
 
 
 def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflowReply:
@@ -246,7 +254,7 @@ def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflow
 
 
 def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Format) -> Operation:
-    """Build the post that delivers a signal. Raises as :func:`start_of`."""
+    """Build the post that delivers a signal, and the insert for its ``start``. Raises as :func:`start_of`."""
     _check_selection(document)
     post = wire.Post(
         id=document.id or UNSET,
@@ -260,16 +268,24 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Forma
     modify = wire.ModifyRequest(
         posts=[post], claimant=document.claimant, idempotency_key=document.idempotency_key
     )
+    if document.start is not UNSET:
+        if not document.key:
+            raise Refusal("invalid", "start needs workflow and key instead of id", field="start")
+        modify.inserts = [_insert_of(document.start, document.workflow, document.key)]
     return _operation_of(service, modify)
 
 
 def render_signal(index: int, outcome: Outcome, _: Format) -> api.DeliveryReply:
     """Return the reply to a signal. Raises as :func:`render_start`."""
-    (posted,) = responses.checked(outcome, index, Modified).posted
-    if posted.accepted:
-        return api.DeliveryReply(id=posted.id, accepted=True)
-    how = "failed" if role_of(posted.queue) == "dead_letter" else "ended"
-    return api.DeliveryReply(id=posted.id, accepted=False, reason=f"the workflow has {how}")
+    modified = responses.checked(outcome, index, Modified)
+    (posted,) = modified.posted
+    reply = api.DeliveryReply(id=posted.id, accepted=posted.accepted)
+    if not posted.accepted:
+        how = "failed" if role_of(posted.queue) == "dead_letter" else "ended"
+        reply.reason = f"the workflow has {how}"
+    if modified.inserted:
+        reply.started = not render_start(index, outcome, "json").duplicate
+    return reply
 
 
 # --- fork -----------------------------------------------------------------------------------------

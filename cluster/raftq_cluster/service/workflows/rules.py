@@ -36,7 +36,7 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.status import ended_text, status_text
 
 # Of a workflow, a step, a signal and a status.
-_JSON_FIELDS: Final = ("arguments", "progress", "result", "types", "value")
+_JSON_FIELDS: Final = ("arguments", "progress", "reply", "result", "types", "value")
 _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
 _FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
 _FORKED_FIELDS: Final = ("zones", "jobs")  # of the header

@@ -1,37 +1,57 @@
-"""Send a signal, and wait until the workflow has consumed or dropped it.
+"""Send a signal, and wait until the workflow has consumed or dropped it, or has answered it if it is an update.
 
 The signal is posted as usual, always with an id. The node then follows the workflow's journal with its own permissions,
-so a token that may only send this signal can wait too. ``raftq.wire.journal.signals`` decides what the journal says.
+so a token that may only send this signal can wait too. It learns only the answers to its own requests.
+``raftq.wire.journal.signals`` decides what the journal says.
+
+A tenant's senders to one workflow share one reader. Otherwise each reply would make all the others read it, and a
+thousand senders would overload the node (``scripts/e2e updates``).
 """
 
 import asyncio
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import UNSET, MsgspecError, Raw, json
 from msgspec.structs import replace
 
 from raftq.wire import workflows as api
 from raftq.wire.documents import Task, TaskRequest
-from raftq.wire.formats import Format
-from raftq.wire.journal.entries import MAX_CARRIED_IDS, Signal, decode_entry
+from raftq.wire.formats import Format, value_from_json
+from raftq.wire.journal.entries import MAX_CARRIED_IDS, Signal, decode_entry, readable
 from raftq.wire.journal.signals import SignalLog, received, settle
-from raftq.wire.task_logs import LogPage, LogsRequest
+from raftq.wire.names import work_queue_of
+from raftq.wire.task_logs import LogPage, LogsReply, LogsRequest
+from raftq_cluster.core.permissions import READ
+from raftq_cluster.core.request_header import UNLIMITED
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import compute
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows.actions import MAX_READ_BYTES, Call, Store, size_of
 from raftq_cluster.service.workflows.rules import requeue_refusal
 
-_MIN_POLL_MS: Final = 10  # a shorter wait only looks at the journal once
+_MIN_WAIT_S: Final = 0.01  # a shorter wait only looks at the journal once
+_POLL_MS: Final = 20_000
 _DELETED: Final = "the workflow was deleted"
 _UNREADABLE: Final = "the workflow's journal cannot be read"
 _FORGOTTEN: Final = "the workflow has restarted, and no longer remembers the signal"
 _OTHER_VALUE: Final = "an earlier signal with this name and id had another value"
+_OTHER_SENDER: Final = "another token has sent it, so its reply needs the permission read"
+_MAY_BE_IN_INBOX: Final = (
+    "the workflow has failed, and an earlier copy of the signal may be in its inbox"
+)
+
+
+class _Delivery(NamedTuple):
+    state: api.DeliveryState
+    reason: str
+    reply: Raw | None = None
+    sender: str = ""  # of the first copy
+    queue: str = ""  # of the workflow
 
 
 async def send_and_wait(
-    call: Call, client: ServiceApi, document: api.SignalWorkflowRequest, _: Format
+    call: Call, client: ServiceApi, document: api.SignalWorkflowRequest, fmt: Format
 ) -> tuple[int, api.DeliveryReply]:
     """Run the verb ``signal_workflow`` with a ``wait_ms``. Once the signal is stored, any error is ``outcome_unknown``."""
     deadline_s = asyncio.get_running_loop().time() + document.wait_ms / 1_000
@@ -40,13 +60,17 @@ async def send_and_wait(
     _index, posted = await call(client, "signal_workflow", request)
     try:
         async with client.while_authorized():
-            store = Store(call, client)
-            state, reason = await _Watch(store, request, posted).outcome(deadline_s)
+            index, delivery = await _wait(call, client, _Sender(request, posted), deadline_s)
+            state, reason, reply, *_ = await _as_permitted(client, delivery)
+            if reply is not None:
+                posted.reply = await compute(
+                    client, len(reply), lambda: value_from_json(bytes(readable(reply)), fmt)
+                )
     except Refusal as refusal:
         detail = f"it is not known what became of the signal {signal_id!r}: {refusal.detail}"
         raise Refusal("outcome_unknown", detail) from refusal
-    return store.index, api.DeliveryReply(
-        id=posted.id,
+    return index, replace(
+        posted,
         accepted=state != "dropped",
         reason=reason or UNSET,
         state=state,
@@ -54,73 +78,153 @@ async def send_and_wait(
     )
 
 
-class _Watch:
-    """Follows one signal. Even if it was not accepted, an earlier one with its id may have been consumed."""
+async def _as_permitted(client: ServiceApi, delivery: _Delivery) -> _Delivery:
+    is_own = delivery.sender == client.tenant.removeprefix(UNLIMITED)
+    is_private = delivery.state in ("replied", "rejected") and not is_own
+    if is_private and not await client.allows(READ, work_queue_of(delivery.queue)):
+        return _Delivery("unanswered", _OTHER_SENDER)
+    return delivery
 
-    def __init__(
-        self, store: Store, request: api.SignalWorkflowRequest, posted: api.DeliveryReply
-    ) -> None:
-        self._store, self._posted = store, posted
-        self._event = Signal(request.name, Raw(json.encode(request.value)), request.signal_id)
-        self._log = SignalLog(only=self._event)
+
+class _Sender:
+    """One request that waits. Even if its signal was not accepted, an earlier one with its id may have been consumed."""
+
+    def __init__(self, request: api.SignalWorkflowRequest, posted: api.DeliveryReply) -> None:
+        self.posted = posted
+        self.event = Signal(request.name, Raw(json.encode(request.value)), request.signal_id)
+        self.outcome: _Delivery | Exception
+        self.has_outcome, self.settled = asyncio.Event(), asyncio.get_running_loop().create_future()
+        self._identity, self._digest = self.event.identity(), self.event.digest()
+        self._mail_end: int | None = None  # a position of the inbox that is behind the signal
+
+    def tell(self, outcome: _Delivery | Exception) -> None:
+        if not self.settled.done():
+            self.outcome = outcome
+            self.has_outcome.set()
+            if isinstance(outcome, Exception) or outcome.state not in ("unread", "pending"):
+                self.settled.set_result(None)
+
+    def unknown(self, reason: str) -> _Delivery:
+        if self.posted.accepted:
+            return _Delivery("unknown", reason)
+        return _Delivery("dropped", self.posted.reason or "")
+
+    def delivery_in(
+        self, task: Task, log: SignalLog, inbox: LogPage, *, can_requeue: bool
+    ) -> _Delivery:
+        """Return what a whole journal, and the inbox after it, say about the signal."""
+        if log.digests.get(self._identity, "") not in ("", self._digest):
+            return _Delivery("dropped", _OTHER_VALUE)
+        self._mail_end = inbox.end if self._mail_end is None else self._mail_end
+        found, has_left_inbox = log.by_identity.get(self._identity), inbox.start >= self._mail_end
+        if found is None and not self.posted.accepted:
+            if can_requeue and not has_left_inbox:
+                return _Delivery("unknown", _MAY_BE_IN_INBOX)
+            return _Delivery("dropped", self.posted.reason or "")
+        signal = replace(found or received(self.event, at=0))
+        settle([signal], task.state or "", can_requeue=can_requeue)
+        is_gone = found is None and (has_left_inbox or signal.state == "dropped")
+        if is_gone and log.carried_ids >= MAX_CARRIED_IDS:
+            return _Delivery("unknown", _FORGOTTEN)
+        if signal.state == "unread" and can_requeue:
+            return _Delivery("stalled", signal.reason)
+        return _Delivery(signal.state, signal.reason, signal.reply, signal.sender, task.queue)
+
+
+async def _wait(
+    call: Call, client: ServiceApi, sender: _Sender, deadline_s: float
+) -> tuple[int, _Delivery]:
+    """Return a log index and what has become of a signal: as soon as that is final, or at a time of the event loop."""
+    store, quotas, key = Store(call, client), client.quotas, (client.tenant, sender.posted.id)
+    if (refused := quotas.watches.acquire(client.tenant)) is not None:
+        raise refusal_of(refused)
+    watch: _Watch = quotas.journal_watches.get(key) or _Watch(store, sender.posted.id)
+    quotas.journal_watches[key], watch.senders[sender] = watch, None
+    watch.has_new_senders.set()
+    try:
+        await sender.has_outcome.wait()
+        if (left_s := deadline_s - asyncio.get_running_loop().time()) >= _MIN_WAIT_S:
+            await asyncio.wait([sender.settled], timeout=left_s)
+    finally:
+        quotas.watches.release(client.tenant)
+        del watch.senders[sender]
+        if not watch.senders:
+            quotas.journal_watches.pop(key).reader.cancel()
+    if isinstance(sender.outcome, Exception):
+        raise sender.outcome
+    return watch.store.index, sender.outcome
+
+
+class _Watch:
+    """Follows one journal. It keeps only the signals of its senders, so for new ones it reads from the start again."""
+
+    def __init__(self, store: Store, id_: str) -> None:
+        self.store, self._id = store, id_
+        self.senders: dict[_Sender, None] = {}
+        self.has_new_senders = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self.reader = self._loop.create_task(self._run())
+        self._log = SignalLog()
         self._start = self._position = self._size_bytes = 0  # of the journal in ``_log``
 
-    async def outcome(self, deadline_s: float) -> tuple[api.DeliveryState, str]:
-        """Return the signal's state and its reason as soon as they are final, or at a time of the event loop."""
-        loop = asyncio.get_running_loop()
+    async def _run(self) -> None:
+        while await self.has_new_senders.wait():
+            self.has_new_senders.clear()
+            senders, self._start, self._position = list(self.senders), -1, 0
+            try:
+                await self._follow(senders)
+            except Exception as error:  # noqa: BLE001 - the senders raise it
+                is_deleted = isinstance(error, Refusal) and error.code == "task_not_found"
+                is_forged = isinstance(error, MsgspecError | RecursionError | OverflowError)
+                reason = _DELETED if is_deleted else _UNREADABLE
+                for sender in senders:
+                    sender.tell(sender.unknown(reason) if is_deleted or is_forged else error)
+
+    async def _follow(self, senders: list[_Sender]) -> None:
+        """Tell these senders the state after each change, until all have a final one or there are new senders."""
+        while True:
+            # The task comes first: if it has ended, the journal that is read afterwards is complete.
+            task = await self.store.ask("task", TaskRequest(id=self._id))
+            inbox = await self._read_to_end(senders)
+            can_requeue = task.state == "failed" and not requeue_refusal(task)
+            for sender in senders:
+                sender.tell(sender.delivery_in(task, self._log, inbox, can_requeue=can_requeue))
+            senders = [it for it in senders if it in self.senders and not it.settled.done()]
+            if senders:
+                await self._until_change()
+            if not senders or self.has_new_senders.is_set():
+                return
+
+    async def _until_change(self) -> None:
+        request = LogsRequest(id=self._id, journal=self._position, wait_ms=_POLL_MS)
+        poll = self._loop.create_task(self.store.ask("logs", request))
+        waits = [poll, self._loop.create_task(self.has_new_senders.wait())]
         try:
-            while True:
-                # The task comes first: if it has ended, the journal that is read afterwards is complete.
-                task = await self._store.ask("task", TaskRequest(id=self._posted.id))
-                while not await self._read_page():
-                    if self._size_bytes > MAX_READ_BYTES:
-                        return self._unknown(_UNREADABLE)
-                state, reason = self._state_in(task)
-                wait_ms = round((deadline_s - loop.time()) * 1_000)
-                if state != "unread" or wait_ms < _MIN_POLL_MS:
-                    return state, reason
-                if task.state == "failed":  # only an operator can change that
-                    request = TaskRequest(id=task.id, newer_than=task.version, wait_ms=wait_ms)
-                    await self._store.ask("task", request)
-                else:
-                    await self._read_page(wait_ms)
-        except (MsgspecError, RecursionError):  # no worker has written this
-            return self._unknown(_UNREADABLE)
-        except Refusal as refusal:
-            if refusal.code != "task_not_found":
-                raise
-            return self._unknown(_DELETED)
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for each in waits:
+                each.cancel()
+            error = poll.exception() if poll.done() else None  # retrieved even if this is cancelled
+        if error is not None:
+            raise error
 
-    def _unknown(self, reason: str) -> tuple[api.DeliveryState, str]:
-        posted = self._posted
-        return ("unknown", reason) if posted.accepted else ("dropped", posted.reason or "")
-
-    def _state_in(self, task: Task) -> tuple[api.DeliveryState, str]:
-        identity, log = self._event.identity(), self._log
-        if log.digest and log.digest != self._event.digest():
-            return "dropped", _OTHER_VALUE
-        if identity in log.earlier:
-            return log.earlier[identity]
-        sent = received(self._event, at=0)
-        if identity not in log.by_identity and not self._posted.accepted:
-            return "dropped", self._posted.reason or ""
-        signal = replace(log.by_identity.get(identity, sent))
-        settle([signal], task.state or "", can_requeue=not requeue_refusal(task))
-        may_be_forgotten = identity not in log.by_identity and log.carried_ids >= MAX_CARRIED_IDS
-        if signal.state == "dropped" and may_be_forgotten:
-            return "unknown", _FORGOTTEN
-        return signal.state, signal.reason
-
-    async def _read_page(self, wait_ms: int = 0) -> bool:
-        """Read further entries, and return whether the journal has no more."""
-        request = LogsRequest(id=self._posted.id, journal=self._position, wait_ms=wait_ms)
-        page = (await self._store.ask("logs", request)).journal
-        if page.start != self._start:  # it has restarted
-            self._log, self._start, self._size_bytes = SignalLog(only=self._event), page.start, 0
-        self._size_bytes += (size_bytes := size_of(page))
-        await compute(self._store.client, size_bytes, partial(self._add, page))
-        self._position = page.position + len(page.records)
-        return bool(self._position >= page.end)
+    async def _read_to_end(self, senders: list[_Sender]) -> LogPage:
+        """Read the new entries, and return the bounds of the inbox."""
+        while True:
+            logs: LogsReply = await self.store.ask(
+                "logs", LogsRequest(id=self._id, journal=self._position)
+            )
+            page = logs.journal
+            if page.start != self._start:  # this is the first page, or it has restarted
+                self._log = SignalLog(only=[it.event for it in senders])
+                self._start, self._size_bytes = page.start, 0
+            self._size_bytes += (size_bytes := size_of(page))
+            await compute(self.store.client, size_bytes, partial(self._add, page))
+            self._position = page.position + len(page.records)
+            if self._position >= page.end:
+                return logs.inbox
+            if self._size_bytes > MAX_READ_BYTES:
+                raise OverflowError
 
     def _add(self, page: LogPage) -> None:
         for record in page.records:

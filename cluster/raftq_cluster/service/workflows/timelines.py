@@ -45,7 +45,7 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int) -> None:
     for wait in workflow.signal_waits:
         wait.timer = wait.timer if wait.timer <= MAX_ROWS else 0
     for signal in workflow.signals:
-        signal.value = budget.value(signal.value)
+        signal.value, signal.reply = budget.value(signal.value), budget.value(signal.reply)
 
 
 class _Budget:

@@ -1,0 +1,178 @@
+"""Typed signals, and updates: signals with a reply. Pure.
+
+A reply is a note of a journal entry, not a command, because nothing waits for it in the workflow. A replay repeats the
+body's calls of ``reply``, but the stored one stands, since its sender may have it.
+"""
+
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, Generic, Never, TypeGuard, TypeVar, overload
+
+import msgspec
+
+from raftq.errors import MisuseError
+from raftq.jobs.serialization.arguments import check_hint, decode, encode
+from raftq.wire.journal import entries as wire
+from raftq.wire.journal.entries import MAX_REPLY_BYTES, UpdateReply
+from raftq.workflows.values import to_raw
+
+V = TypeVar("V")
+R = TypeVar("R")
+
+MAX_REASON_CHARS: Final = 1_000  # of a rejection
+
+
+class Signal(Generic[V, R]):
+    """The name of a signal and the type of its value, which a workflow shares with its senders.
+
+    With ``reply``, the type of the reply, it is an *update*: ``flow.receive`` returns an :class:`UpdateRequest`, and
+    senders call :meth:`WorkflowHandle.update`. Type checkers infer classes; name other types, as in
+    ``Signal[int | None, str]("limit", int | None, reply=str)``.
+
+    Raises:
+        TypeError: no value could be decoded as one of the types.
+    """
+
+    # fmt: off
+    @overload
+    def __init__(self: "Signal[None, Never]", name: str, type_: None) -> None: ...
+    @overload
+    def __init__(self: "Signal[V, Never]", name: str, type_: type[V]) -> None: ...
+    @overload
+    def __init__(self: "Signal[None, R]", name: str, type_: None, *, reply: type[R]) -> None: ...
+    @overload
+    def __init__(self: "Signal[V, None]", name: str, type_: type[V], *, reply: None) -> None: ...
+    @overload
+    def __init__(self, name: str, type_: type[V], *, reply: type[R]) -> None: ...
+    @overload
+    def __init__(self, name: str, type_: object, *, reply: object = ...) -> None: ...
+    # fmt: on
+    def __init__(self, name: str, type_: Any, *, reply: Any = Never) -> None:
+        self.name = name
+        self._type, self._reply_type, self._is_update = type_, reply, reply is not Never
+        for hint in (type_, reply) if self._is_update else (type_,):
+            check_hint(hint, f"the signal {name}")
+
+    def __repr__(self) -> str:
+        return f"Signal({self.name!r})"
+
+    def matches(self, request: object) -> "TypeGuard[UpdateRequest[V, R]]":
+        """Return whether ``receive_any`` has returned a request of this update. Type checkers then know its types."""
+        return isinstance(request, UpdateRequest) and request._signal.name == self.name
+
+
+def signal_of(name: str | Signal[Any, Any], type_: Any = Any) -> Signal[Any, Any]:
+    """Return the signal that a caller has named. Raises TypeError."""
+    if isinstance(name, str):
+        return Signal(name, type_)
+    if not isinstance(name, Signal) or type_ is not Any:
+        raise TypeError("a signal's name is a string, or a raftq.Signal, which has its own type")
+    return name
+
+
+def encode_as(value: object, type_: Any, what: str) -> Any:
+    """Return a value as JSON types. Raise TypeError unless its receiver could decode it as ``type_``."""
+    encoded = encode(value, what)
+    decode(encoded, type_, what)
+    return encoded
+
+
+class UpdateRequest(Generic[V, R]):
+    """An update that the body has received. Answer it once, now or later, from any of the body's tasks.
+
+    The sender gets the answer when it is durable, together with the ``flow.progress`` of that moment. It gets
+    ``UpdateUnanswered`` if the body ends or restarts first, or no longer has a reference to the request.
+    """
+
+    def __init__(
+        self, signal: Signal[V, R], value: V, answer: Callable[[UpdateReply], None]
+    ) -> None:
+        self.value = value
+        """What the sender has passed."""
+        self._signal, self._answer = signal, answer
+
+    def reply(self, value: R) -> None:
+        """Make the sender's ``update`` return a copy of this value.
+
+        Raises:
+            TypeError: the value does not have the type of the reply.
+            ValueError: it has more than 64 KiB as JSON.
+            MisuseError: the request is already answered, or the caller is a step.
+        """
+        text = to_raw(encode_as(value, self._signal._reply_type, "the reply"))
+        if len(text) > MAX_REPLY_BYTES:
+            raise ValueError(f"the reply has {len(text)} bytes; the limit is {MAX_REPLY_BYTES}")
+        self._answer(UpdateReply("replied", text))
+
+    def reject(self, reason: str) -> None:
+        """Make the sender's ``update`` raise ``UpdateRejected``, with up to 1,000 characters of ``reason``.
+
+        This undoes nothing, so check a request before you act on it. Raises MisuseError as :meth:`reply` does.
+        """
+        text = str(reason)[:MAX_REASON_CHARS].encode(errors="replace").decode()
+        self._answer(UpdateReply("rejected", reason=text))
+
+
+def size_of(value: object) -> int:
+    """Return the bytes that a reply, or what contains one, takes in a journal."""
+    return len(msgspec.json.encode(value))
+
+
+class Replies:
+    """The updates of one journal and their replies, by the numbers that ``Entry.read`` uses."""
+
+    def __init__(self) -> None:
+        self.updates: dict[str, wire.Signal] = {}  # that the body has received
+        self.unstored: dict[str, UpdateReply] = {}
+        self.earlier: dict[str, UpdateReply | None] = {}  # from before the restart, by identity
+        self._stored: dict[str, UpdateReply] = {}
+        self._open: dict[str, weakref.ref[object]] = {}
+
+    def open(self, number: str, signal: wire.Signal, request: object) -> None:
+        self.updates[number], self._open[number] = signal, weakref.ref(request)
+
+    def answer(self, number: str, reply: UpdateReply) -> UpdateReply:
+        """Close a request, and return the reply that counts."""
+        if self._open.pop(number, None) is None:
+            raise MisuseError(f"the update {self.updates[number].name} is already answered")
+        stored = self._stored.get(number)
+        if stored is not None and stored.state != "unanswered":  # a requeue can still answer that
+            return stored
+        self.unstored[number] = reply
+        return reply
+
+    def abandon(self, reason: str, *, only_unreferenced: bool = False) -> None:
+        """Close open requests without an answer. The body cannot observe this, so it need not be deterministic."""
+        for number, request in list(self._open.items()):
+            if not only_unreferenced or request() is None:
+                del self._open[number]
+                if number not in self._stored:
+                    self.unstored[number] = UpdateReply("unanswered", reason=reason)
+
+    def for_entry(self) -> dict[str, UpdateReply]:
+        """Return the oldest unstored replies that fit into one entry."""
+        batch, size_bytes = dict[str, UpdateReply](), 0
+        for number, reply in self.unstored.items():
+            size_bytes += size_of((number, reply))
+            if batch and size_bytes > MAX_REPLY_BYTES:
+                break
+            batch[number] = reply
+        return batch
+
+    def note_stored(self, replies: Mapping[str, UpdateReply]) -> None:
+        self._stored.update(replies)
+        for number in replies:
+            self.unstored.pop(number, None)
+
+    def carried(self, identities: Iterable[str]) -> dict[str, UpdateReply]:
+        """Return what a restart keeps for the updates among these signals. The first ones keep their values."""
+        known = dict(self.earlier)
+        for number, signal in self.updates.items():
+            reply = self._stored.get(number, UpdateReply("unanswered"))
+            known[signal.identity()] = msgspec.structs.replace(reply, sender=signal.sender)
+        kept, room_bytes = dict[str, UpdateReply](), wire.MAX_CARRIED_REPLY_BYTES
+        for identity in identities:
+            if (found := known.get(identity)) is not None:
+                room_bytes -= size_of(found)
+                kept[identity] = found if room_bytes >= 0 else UpdateReply("expired")
+        return kept
