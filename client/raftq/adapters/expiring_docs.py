@@ -4,16 +4,20 @@ The docs are in a namespace that ends in ``gc=0``, where the cluster deletes eve
 as long as its lease. All processes use the same claimant name, so that each of them can write every doc.
 """
 
-from collections.abc import Callable, Coroutine, Sequence
+import math
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from raftq.client.async_client import AsyncClient
+from raftq.client.async_client import AsyncClient, DocList
 from raftq.errors import DependencyError
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Insert, Modified
+from raftq.wire.docs import DocsRequest
 
 CLAIMANT: Final = "expiring-docs"
 MAX_IDS: Final = 500  # doc ids to read in one request
+REPLACED_S: Final = 60  # how long a replaced value is kept for readers that follow all changes
+REPLACED_PAGE: Final = 16  # few enough for one response, even if they are large
 
 
 class ExpiringDocs:
@@ -22,6 +26,7 @@ class ExpiringDocs:
     def __init__(self, path: str, lifetime_ms: int) -> None:
         self.namespace = f"{path}/gc=0" if lifetime_ms else path
         self.lifetime_ms = lifetime_ms
+        self._replaced = f"{path}/replaced/gc=0"
 
     def new(self, id_: str, value: object, *, key: str = "", secondary_key: str = "") -> DocInsert:
         """Return the insert for a new doc. Without ``key``, the doc's id is its key, so it has a lease of its own."""
@@ -38,24 +43,60 @@ class ExpiringDocs:
             docs += await client.docs(self.namespace, id=chunk, limit=MAX_IDS)
         return {doc.id: doc.value for doc in docs}
 
+    async def changed(
+        self, client: AsyncClient, versions: Mapping[str, int], wait_s: float
+    ) -> list[Doc]:
+        """Return the docs that have other versions than these, by id. Wait up to ``wait_s`` for one."""
+        request = DocsRequest(
+            namespace=self.namespace,
+            id=[*versions],
+            known_version=[*versions.values()],
+            wait_ms=math.ceil(wait_s * 1_000),
+        )
+        return (await client._calls.reply("docs", request, DocList, wait_s)).docs
+
+    async def replaced(self, client: AsyncClient, doc: Doc, after: int) -> list[Any]:
+        """Return the values that a doc has had since the version ``after``, as far as ``keeps_old`` has kept them."""
+        values: list[Any] = []
+        while after + 1 < doc.version:
+            start, end = _version_key(doc.id, after + 1), _version_key(doc.id, doc.version)
+            page = await client.docs(
+                self._replaced, key_start=start, key_end=end, limit=REPLACED_PAGE
+            )
+            values += [
+                old.value for old in page if old.created >= doc.created
+            ]  # not of a deleted doc
+            after = int(page[-1].key.split()[1]) if page else doc.version
+        return values
+
     async def write(
         self,
         client: AsyncClient,
         id_: str,
         change: Callable[[Any], Any],
         inserts: Sequence[Insert] = (),
+        *,
+        keeps_old: bool = False,
     ) -> None:
         """Replace a value with ``change(old)``, and retry on conflicts. ``old`` is None if there is no value yet.
 
         ``change`` is first called with None, before anything is read, and again after each conflict. As soon as it
         returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically with the value. They
         must have no ids, because a conflict of theirs would be retried forever. If you repeat the call after an unknown
-        outcome, ``change`` and ``inserts`` may be applied twice.
+        outcome, ``change`` and ``inserts`` may be applied twice. ``keeps_old`` is for :meth:`replaced`.
         """
         doc: Doc | None = None
-        while True:
-            value = change(None if doc is None else doc.value)
-            if value is None or await self._put(client, id_, doc, value, inserts):
+        while (value := change(None if doc is None else doc.value)) is not None:
+            if doc is None:
+                new, changes = [self.new(id_, value)], []
+            else:
+                key = _version_key(id_, doc.version)
+                new = [DocInsert(self._replaced, key, doc.value, lease=REPLACED_S)] * keeps_old
+                changes = [doc.change(value=value, lease=self.lifetime_ms / 1_000)]
+            request = client.modify(
+                claimant=CLAIMANT, inserts=inserts, doc_inserts=new, doc_changes=changes
+            )
+            if await _succeeds(request):
                 return
             docs = await client.docs(self.namespace, id=id_)
             doc = docs[0] if docs else None
@@ -70,23 +111,9 @@ class ExpiringDocs:
             if await _succeeds(client.modify(claimant=CLAIMANT, doc_deletes=docs)):
                 return
 
-    async def _put(
-        self,
-        client: AsyncClient,
-        id_: str,
-        doc: Doc | None,
-        value: object,
-        inserts: Sequence[Insert],
-    ) -> bool:
-        """Change ``doc``, or insert a new one if it is None. Return False on a conflict."""
-        lease_s = self.lifetime_ms / 1_000
-        request = client.modify(
-            claimant=CLAIMANT,
-            inserts=inserts,
-            doc_inserts=[self.new(id_, value)] if doc is None else [],
-            doc_changes=[] if doc is None else [doc.change(value=value, lease=lease_s)],
-        )
-        return await _succeeds(request)
+
+def _version_key(id_: str, version: int) -> str:
+    return f"{id_} {version:020d}"  # padded, because keys sort as text
 
 
 async def _succeeds(request: Coroutine[Any, Any, Modified]) -> bool:

@@ -6,7 +6,7 @@ A set consists of all docs of a namespace with the same key. It has one lock, so
 claimant and end of the lease. A client can hold a set without docs.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
@@ -26,7 +26,11 @@ from raftq.wire.documents import (
     Reply,
     Target,
     TopLevelReply,
+    WaitMs,
 )
+
+MAX_AWAITED_DOCS: Final = 100  # the ids of a request that waits
+NO_VERSION: Final = -1
 
 
 class SetClaim(Document):
@@ -66,6 +70,9 @@ class DocsRequest(Document):
 
     If you ask by ids, the docs come in that order, without missing ones. Otherwise they are sorted by key, secondary
     key and id. Ids override ``key``, and ``key`` overrides the range. An empty ``key_end`` means no end.
+
+    ``known_version`` has, for each id, the version that you have read, or -1. The response leaves out the docs that still
+    have it. With ``wait_ms`` and 1 to 100 ids, the node waits up to that long for a doc to return.
     """
 
     namespace: Namespace
@@ -75,6 +82,8 @@ class DocsRequest(Document):
     key_end: DocKey = ""
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
     omit_values: bool = False
+    known_version: Annotated[list[int], Meta(max_length=1_000)] = field(default_factory=list)
+    wait_ms: WaitMs = 0
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 

@@ -16,6 +16,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
+from raftq.transport.event_loop import enter_loop
 
 R = TypeVar("R")
 
@@ -52,6 +53,7 @@ async def retry_until_resolved(
             if isinstance(error, OutcomeUnknown):
                 key = error.idempotency_key
             _log.warning("retrying %s: %s", description, error)
+        await enter_loop()
         await clock.sleep(RETRY_BACKOFF.delay_s(tries))
     raise AssertionError("unreachable: count() is infinite")
 

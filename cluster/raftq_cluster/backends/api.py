@@ -403,7 +403,7 @@ class EventListener(Protocol):
         ...
 
     def logged(self, ids: Sequence[str]) -> None:
-        """Called with the ids of the tasks to whose logs an applied entry has added records, if there are any."""
+        """Called with ``ApplyResult.logged`` if an applied entry has added to logs or written docs."""
         ...
 
 

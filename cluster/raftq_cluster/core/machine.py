@@ -82,7 +82,7 @@ class ApplyResult(NamedTuple):
     ``ready`` says for each queue how many waiting claims the service should submit, because tasks became claimable.
     ``wants_digest``: an operator wants to compare the digests of all nodes as of this entry. ``events`` are the changes
     that the entry made, see :mod:`raftq_cluster.core.events`. ``history`` has the events for the job history. ``logged`` has the ids
-    of the tasks whose logs have grown, which causes no event.
+    of the tasks whose logs have grown, and "NAMESPACE ID" for each doc that was written. Neither causes an event.
     """
 
     outcomes: list[list[Outcome]]

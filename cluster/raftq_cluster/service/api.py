@@ -10,7 +10,7 @@ called before they return. The text server uses them, because they need no corou
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
@@ -134,7 +134,9 @@ class ServiceApi(Protocol):
         """Answer a query. With ``stale``, use this node's state without asking the leader."""
         ...
 
-    def next_change(self, id_: str, *, watch: Watch = "any_change") -> asyncio.Future[bool]:
+    def next_change(
+        self, ids: Collection[str], *, watch: Watch = "any_change"
+    ) -> asyncio.Future[bool]:
         """Return a future that completes when a task may have changed and should be read again.
 
         Its result is True if an event of the task completed it, and False if it is only time to check again.

@@ -11,7 +11,15 @@ the argument ``tenant`` (see ``quotas``). It has its own ``wait_claim`` and ``wa
 import asyncio
 import logging
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -300,7 +308,7 @@ class Service:
         await self.quotas.read_scheduler.wait_for_slot(self.tenant)
 
     def next_change(
-        self, id_: str, tenant: str = NO_TOKEN, *, watch: Watch = "any_change"
+        self, ids: Collection[str], tenant: str = NO_TOKEN, *, watch: Watch = "any_change"
     ) -> asyncio.Future[bool]:
         """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
 
@@ -314,7 +322,7 @@ class Service:
         refused = self.quotas.watches.acquire(tenant)
         if refused is not None:
             raise refusal_of(refused)
-        change = self._feed.watches.next_change(id_, watch)
+        change = self._feed.watches.next_change(ids, watch)
         change.add_done_callback(lambda _: self.quotas.watches.release(tenant))
         return change
 

@@ -303,24 +303,28 @@ def _only_row(answer: ReadResult, id_: str) -> TaskRow:
 
 async def _long_poll(
     service: ServiceApi,
-    query: queries.Tasks | queries.Logs,
-    document: wire.TaskRequest | task_logs.LogsRequest,
+    query: queries.Tasks | queries.Logs | queries.Docs,
+    document: wire.TaskRequest | task_logs.LogsRequest | docs.DocsRequest,
     watch: Watch,
     is_wanted: Callable[[Any], bool],
 ) -> ReadResult:
-    """Answer a query about a task as soon as ``is_wanted`` accepts the result, the task is gone, or ``wait_ms`` is over."""
+    """Answer a query as soon as ``is_wanted`` accepts the result, or ``wait_ms`` is over."""
     wants_stale = is_stale = getattr(document, "consistency", "") == "stale"
     if not document.wait_ms:
         return await service.read(query, stale=is_stale)
     loop = asyncio.get_running_loop()
     deadline, is_over = loop.time() + document.wait_ms / 1_000, False
+    if isinstance(document, docs.DocsRequest):
+        ids = {f"{document.namespace} {id_}" for id_ in document.id}
+    else:
+        ids = {document.id}
     while True:
         # Subscribe before the read, so that no change is missed between the read and the wait.
-        change = service.next_change(document.id, watch=watch)
+        change = service.next_change(ids, watch=watch)
         try:
             answer = await service.read(query, stale=is_stale)
             left_s = deadline - loop.time()
-            if not answer.value or is_wanted(answer.value) or left_s <= 0 or is_over:
+            if is_wanted(answer.value) or left_s <= 0 or is_over:
                 return answer
             await asyncio.wait({change}, timeout=left_s)
             is_over = not change.done()  # a timer can fire just before a test's clock gets there
@@ -332,12 +336,16 @@ async def _long_poll(
 
 
 def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
-    """Return whether a task has a new version. One in the queue ``while_in`` does not count."""
-    return rows[0].version > document.newer_than and rows[0].queue != document.while_in
+    """Return whether a task is gone or has a new version. One in the queue ``while_in`` does not count."""
+    return not rows or (
+        rows[0].version > document.newer_than and rows[0].queue != document.while_in
+    )
 
 
-def _has_news(query: queries.Logs, logs: LogsRead) -> bool:
+def _has_news(query: queries.Logs, logs: LogsRead | None) -> bool:
     """Return whether a task has ended, or one of the logs that the query reads does not end at its position."""
+    if logs is None:
+        return True
     pages = ((query.journal, logs.journal), (query.inbox, logs.inbox), (query.stream, logs.stream))
     return bool(logs.ended_as) or any(position not in (None, page.end) for position, page in pages)
 
@@ -388,6 +396,16 @@ async def _reason(service: ServiceApi, document: diagnosis.ReasonRequest, _: For
 
 async def _docs(service: ServiceApi, document: docs.DocsRequest, fmt: Format) -> Result:
     check_namespace(document.namespace)
+    if document.wait_ms and not 0 < len(document.id) <= min(document.limit, docs.MAX_AWAITED_DOCS):
+        detail = f"to wait, give 1 to {docs.MAX_AWAITED_DOCS} ids, and no more than limit"
+        raise Refusal("invalid", detail, field="wait_ms")
+    if len(document.known_version) not in (0, len(document.id)):
+        raise Refusal("invalid", "give one version for each id", field="known_version")
+    known = dict(zip(document.id, document.known_version, strict=False))
+
+    def unknown(rows: list[DocRow]) -> list[DocRow]:
+        return [row for row in rows if row.version != known.get(row.id)] if known else rows
+
     query = queries.Docs(
         document.namespace,
         tuple(document.id),
@@ -397,13 +415,12 @@ async def _docs(service: ServiceApi, document: docs.DocsRequest, fmt: Format) ->
         document.limit,
         document.omit_values,
     )
-    answer = await service.read(query, stale=document.consistency == "stale")
-    check_listing(answer.value, service.limits)
+    answer = await _long_poll(service, query, document, "logs", lambda rows: bool(unknown(rows)))
+    rows = unknown(answer.value)
+    check_listing(rows, service.limits)
     with_value = not document.omit_values
     convert_row = partial(responses.doc_document, fmt=fmt, with_value=with_value)
-    return answer.index, docs.DocsReply(
-        docs=await convert_values(service, fmt, answer.value, convert_row)
-    )
+    return answer.index, docs.DocsReply(docs=await convert_values(service, fmt, rows, convert_row))
 
 
 async def _namespaces(service: ServiceApi, document: docs.NamespacesRequest, _: Format) -> Result:

@@ -119,6 +119,7 @@ PROGRAMS = (
     Program("compare", "fast_queues.py", is_long=True, takes_scale=True),
     Program("compare", "job_libraries.py", is_long=True, takes_scale=True),
     Program("compare", "rabbitmq.py", is_long=True, takes_scale=True),
+    Program("celery", "celery_brokers.py", is_long=True, takes_scale=True),
     Program("workflows", "workflows.py", is_long=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),

@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from importlib import reload
 from pathlib import Path
@@ -233,6 +235,26 @@ def test_celery_gevent_worker_sends_tasks_and_knows_earlier_revocations(
         steps = shop.add.s(1, 2).set(queue="green") | shop.add.s(4).set(queue="green")
         assert steps.delay().get(timeout=SOON_S) == 7
         assert "Discarding revoked task" in green.log()
+
+
+THEN = """
+from gevent import monkey; monkey.patch_all()
+import celery, queue, sys
+app, called = celery.Celery(broker=sys.argv[1], backend=sys.argv[1]), queue.Queue()
+add = app.signature("tests.support.apps.celery_shop.add", (1, 2))
+add.delay().then(lambda _: 1 / 0)
+add.delay().then(lambda result: called.put(result.get()))
+assert called.get(timeout=float(sys.argv[2])) == 3
+both = celery.group(add.clone(), add.clone())()
+both.then(lambda _: called.put(both.get()))
+assert called.get(timeout=float(sys.argv[2])) == [3, 3]
+"""
+
+
+def test_celery_then_calls_back_in_background_under_gevent(
+    node: NodeProcess, worker: CeleryWorker
+) -> None:
+    subprocess.run([sys.executable, "-c", THEN, node.text_url, str(SOON_S)], check=True)
 
 
 def test_celery_warm_shutdown_finishes_task_and_starts_no_other(

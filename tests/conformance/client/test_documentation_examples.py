@@ -24,7 +24,7 @@ from raftq_cluster.service.service import Service
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTS: Final = (
     "docs/jobs.md", "docs/history.md", "docs/client.md", "docs/worker.md", "docs/frameworks.md", "README.md",
-    "docs/temporal.md", "docs/README.md",
+    "docs/temporal.md", "docs/README.md", "docs/examples.md",
 )  # fmt: skip
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 WAIT_MS: Final = 30_000

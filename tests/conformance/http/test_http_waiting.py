@@ -121,6 +121,27 @@ async def test_task_watch_reports_change_and_deletion(store: str) -> None:
 
 
 @pytest.mark.asyncio
+async def test_docs_watch_reports_only_inserted_and_changed_docs(
+    store: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftq_cluster.service.events.feed.RECHECK_S", 3_600)
+    async with serving() as node, node.peer() as waiting, node.peer() as peer:
+        path, version = "/v1/docs?namespace=/n&id=a&id=b&known_version=-1&known_version=", -1
+        for part in ("doc_inserts", "doc_changes"):
+            await waiting.send(request("GET", f"{path}{version}&wait_ms=60000"))
+            assert (await peer.ask("GET", f"{path}{version}&wait_ms=1")).document() == {"docs": []}
+            fields = {"key": "k"} if version < 0 else {"version": version}
+            write = {"namespace": "/n", "id": "b", "value": part, **fields}
+            await peer.ask("POST", "/v1/modify", document={part: [write]})
+            async with asyncio.timeout(30):
+                (doc,) = (await waiting.answer()).document()["docs"]
+            assert doc["value"] == part, store
+            version = doc["version"]
+        for query in ("wait_ms=1", "wait_ms=1&limit=200" + "&id=a" * 101, "known_version=1"):
+            assert (await peer.ask("GET", f"/v1/docs?namespace=/n&{query}")).code == "invalid"
+
+
+@pytest.mark.asyncio
 async def test_task_watch_returns_unavailable_on_node_stop() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         await insert(peer, id="t")

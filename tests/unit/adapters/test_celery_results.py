@@ -10,6 +10,7 @@ import pytest
 from celery import Celery, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, ImproperlyConfigured
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.utils.functional import regen
 from kombu.exceptions import OperationalError
 from tests.support.client.backlog_import import run_import
@@ -190,12 +191,32 @@ def test_get_reports_each_state_once_and_calls_then(backend, is_group):
     one.app._backend = one
     if is_group:
         result = one.app.GroupResult("g", [result])
-    updates = iter([(1, "PROGRESS"), (1, "PROGRESS"), (2, "PROGRESS"), (3, states.SUCCESS)])
-    one._sleep = lambda _seconds: one.store_result("t", *next(updates))
     seen = []
+
+    def on_message(meta):
+        seen.append(meta["result"])
+        if meta["result"] == 1:
+            for number in (1, *range(2, 40)):
+                one.store_result("t", number, "PROGRESS")
+            one.store_result("t", 40, states.SUCCESS)
+
     result.then(lambda _result: seen.append("then"))
-    result.get(timeout=5, on_message=lambda meta: seen.append(meta["result"]))
-    assert seen == [1, 2, 3, "then"]
+    one.store_result("t", 0, "PROGRESS")
+    with pytest.raises(CeleryTimeoutError):
+        result.get(timeout=1e-6, on_message=on_message)
+    one.store_result("t", 1, "PROGRESS")
+    result.get(timeout=5, on_message=on_message)
+    assert seen == [*range(41), "then"]
+
+
+def test_get_many_finds_results_beyond_those_that_it_waits_for(backend):
+    one, ids = backend(), [str(number) for number in range(250)]
+    one.store_result("249", 0, states.SUCCESS)
+    ready = one.get_many(ids, timeout=60)
+    assert next(ready)[0] == ids.pop()
+    for id_ in ids:
+        one.store_result(id_, 0, states.SUCCESS)
+    assert [id_ for id_, _ in ready] == ids
 
 
 def test_chord_sends_its_body_after_result_expires(backend, cluster, clock, bodies):

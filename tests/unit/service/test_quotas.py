@@ -113,10 +113,10 @@ async def test_watch_and_reader_quotas_leave_slots_for_other_tokens() -> None:
     node = WaitingNode(Limits(max_waiters=2, max_readers=2))
     await node.service.start()
     service, quotas = node.service, node.service.quotas
-    changes = [service.next_change("x", "greedy")]
+    changes = [service.next_change(["x"], "greedy")]
     with pytest.raises(Refusal, match="max_waiters"):
-        service.next_change("x", "greedy")
-    changes.append(service.next_change("x", "honest"))
+        service.next_change(["x"], "greedy")
+    changes.append(service.next_change(["x"], "honest"))
     for change in changes:
         change.cancel()
     await asyncio.sleep(0)

@@ -504,7 +504,7 @@ async def test_outage_ends_waiting_claims_and_refuses_new_ones(node, limit):
 
 
 async def test_outage_wakes_watches_and_ends_event_readers(node):
-    change = node.service.next_change("x")
+    change = node.service.next_change(["x"])
     reading = asyncio.create_task(node.service.events().read(EventsRequest(wait_ms=LONG_MS)))
     await asyncio.sleep(0)
     node.backend.set_outage("cut off")

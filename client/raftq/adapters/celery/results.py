@@ -3,7 +3,10 @@
 import logging
 import math
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from functools import partial
+from importlib import import_module
 from itertools import count, islice
 from typing import Any, Final, TypeVar
 
@@ -13,7 +16,9 @@ from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult, result_from_tuple
 from kombu.exceptions import OperationalError
+from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import bytes_to_str
+from kombu.utils.functional import LRUCache
 
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import (
@@ -28,16 +33,18 @@ from raftq.adapters.names import doc_id
 from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, TooLarge
+from raftq.model.docs import Doc
+from raftq.wire.docs import MAX_AWAITED_DOCS, NO_VERSION
 from raftq.worker.outages import retry_until_resolved
 
 R = TypeVar("R")
 
 # The longest lease. It limits a result's lifetime, because ExpiringDocs makes a doc expire with its lease.
 MAX_EXPIRES_S: Final = 7 * 24 * 3_600
-# The poll interval for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
-POLL_MIN_S: Final = 0.02
-POLL_MAX_S: Final = 0.5
-QUICK_POLL_S: Final = 0.1  # the longest interval for a group, and while following progress
+WAIT_S: Final = 1.0  # of one request; then ``on_interval`` is called, as with Redis
+BACKGROUND_WAIT_S: Final = 0.25  # of one request for ``then``, after which new results join it
+RESEND_S: Final = 0.5  # the backoff for a chord's body
+MAX_FOLLOWED: Final = 1_000  # tasks for which ``on_message`` resumes in a later ``get``
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -62,6 +69,13 @@ class ResultBackend(KeyValueStoreBackend):
         chord_expires = getattr(self, "chord_expires", self.expires)  # new in Celery 5.7
         lifetime_ms = _lifetime_ms("result_chord_expires", chord_expires)
         self._chords = Chords(location.results, lifetime_ms, self.group_keyprefix)
+        self._reported = LRUCache(
+            MAX_FOLLOWED
+        )  # by doc id, the last version that ``on_message`` got
+        # For ``then``: references to results by their identity, the newest of these, and the greenlet that waits.
+        self._awaited: dict[int, Callable[[], Any]] = {}
+        self._just_added = 0
+        self._drainer: object = None
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         own_kwargs = {"url": self.url, "expires": self.expires}
@@ -87,7 +101,7 @@ class ResultBackend(KeyValueStoreBackend):
     def mget(self, keys: Iterable[str]) -> list[Any]:
         """Return the values of several keys, with None for each missing key."""
         ids = [doc_id(key) for key in keys]
-        values = self._run(lambda client: self._docs.read(client, ids))
+        values = self._client._call(lambda client: self._docs.read(client, ids))
         return [values.get(id_) for id_ in ids]
 
     def set(self, key: str, value: str | bytes) -> None:
@@ -126,10 +140,11 @@ class ResultBackend(KeyValueStoreBackend):
 
         def change(old: Any) -> Any:
             is_final = old is not None and self.decode(old)["status"] == states.SUCCESS
-            return None if is_final else value  # None writes nothing
+            return None if is_final or old == value else value  # None writes nothing
 
         id_ = doc_id(self.get_key_for_task(meta["task_id"]))
-        self._run_with_retries(lambda client: self._docs.write(client, id_, change))
+        write = partial(self._docs.write, id_=id_, change=change, keeps_old=True)
+        self._client._call(partial(_with_retries, write))
 
     # --- waiting --------------------------------------------------------------------------------
 
@@ -137,6 +152,8 @@ class ResultBackend(KeyValueStoreBackend):
         self, result: Any, *, callback: Any = None, propagate: bool = True, **options: Any
     ) -> Any:
         """Wait for a task, and return its result or raise its error. ``options`` are those of :meth:`get_many`."""
+        if self._just_added == id(result):  # by ``get``, and not by ``then``
+            self.remove_pending_result(result)
         self._ensure_not_eager()
         ((_, meta),) = self.get_many([result.id], **options)
         if options.get("on_interval") and meta["status"] in states.PROPAGATE_STATES:
@@ -154,34 +171,85 @@ class ResultBackend(KeyValueStoreBackend):
         on_interval: Callable[[], Any] | None = None,
         **options: Any,
     ) -> Iterator[tuple[str, Any]]:
-        """Poll for results, and yield them as they become ready. ``on_message`` gets each new state that a poll finds.
+        """Wait on a node for results, and yield them as they become ready. ``on_message`` gets each state.
 
         Raises:
             CeleryTimeoutError: a result was not ready within ``timeout``.
         """
-        pending = dict.fromkeys(task_ids)  # with the last value of each
+        del interval
+        tasks = {doc_id(self.get_key_for_task(id_)): id_ for id_ in task_ids}
+        pending = dict.fromkeys(tasks, NO_VERSION)
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        max_pause_s = QUICK_POLL_S if on_message or len(pending) > 1 else math.inf
-        pause_s = POLL_MIN_S
         for _ in islice(count(), options.get("max_iterations") or None):
-            values = self.mget(map(self.get_key_for_task, pending))
-            for id_, value in zip(list(pending), values, strict=True):
-                if value not in (None, pending[id_]):
-                    pending[id_], meta = value, self.decode_result(value)
-                    if on_message:
-                        on_message(meta)
-                    if meta["status"] in options.get("READY_STATES", states.READY_STATES):
-                        del pending[id_]
-                        yield id_, meta
+            for doc in self._changes(pending, min(deadline, time.monotonic() + WAIT_S)):
+                pending[doc.id], meta = doc.version, self.decode_result(doc.value)
+                is_ready = meta["status"] in options.get("READY_STATES", states.READY_STATES)
+                if on_message:
+                    self._report(doc, on_message, is_ready=is_ready)
+                if is_ready:
+                    del pending[doc.id]
+                    yield tasks[doc.id], meta
             if not pending:
                 return
             if on_interval:
                 on_interval()
-            remaining_s = deadline - time.monotonic()
-            if remaining_s <= 0:
+            if time.monotonic() >= deadline:
                 raise CeleryTimeoutError("The operation timed out.")
-            self._sleep(min(pause_s, remaining_s))
-            pause_s = min(2 * pause_s, max_pause_s, max(interval or POLL_MAX_S, POLL_MIN_S))
+
+    def _changes(self, versions: dict[str, int], until_s: float) -> Iterator[Doc]:
+        """Yield the docs that differ from ``versions``, which the caller updates, until that time or until it is empty.
+
+        A request can wait only for the first docs, whose tasks tend to end first. The others are read once.
+        """
+        items = list(versions.items())
+        for at in range(MAX_AWAITED_DOCS, len(items), MAX_AWAITED_DOCS):
+            yield from self._changed(dict(items[at : at + MAX_AWAITED_DOCS]), 0)
+        while versions:
+            wait_s = max(0, until_s - time.monotonic())
+            yield from self._changed(dict(islice(versions.items(), MAX_AWAITED_DOCS)), wait_s)
+            if time.monotonic() >= until_s:
+                return
+
+    def _changed(self, versions: dict[str, int], wait_s: float) -> list[Doc]:
+        return self._client._call(lambda client: self._docs.changed(client, versions, wait_s))
+
+    def _report(self, doc: Doc, on_message: Callable[[Any], Any], *, is_ready: bool) -> None:
+        after, self._reported[doc.id] = self._reported.get(doc.id, NO_VERSION), doc.version
+        if is_ready or after != doc.version:
+            missed = self._client._call(lambda client: self._docs.replaced(client, doc, after))
+            for value in [*missed, doc.value]:
+                on_message(self.decode_result(value))
+
+    def add_pending_result(self, result: Any, weak: bool = False) -> Any:
+        """Under gevent or eventlet, wait for a result in the background, which calls the callbacks of ``then``."""
+        if (library := detect_environment()) != "default" and not (result.ignored or result._cache):
+            self._just_added = 0 if id(result) in self._awaited else id(result)
+            self._awaited[id(result)] = weakref.ref(result) if weak else lambda: result
+            if self._drainer is None:
+                self._drainer = import_module(library).spawn(self._drain)
+        return result
+
+    def remove_pending_result(self, result: Any) -> Any:
+        """Stop waiting for a result that is ready, forgotten or freed."""
+        self._awaited.pop(id(result), None)
+        return result
+
+    def _drain(self) -> None:
+        while alive := [*filter(None, [reference() for reference in [*self._awaited.values()]])]:
+            results: dict[str, list[Any]] = {}
+            for result in alive:
+                results.setdefault(result.id, []).append(result)
+            try:
+                for id_, meta in self.get_many(results, BACKGROUND_WAIT_S):
+                    for result in results[id_]:
+                        self.remove_pending_result(result)._maybe_set_cache(meta)
+            except CeleryTimeoutError:
+                pass
+            except Exception:  # noqa: BLE001 - the other results must still get their callbacks
+                _log.exception("the wait for a result, or its callback, has failed")
+                self._sleep(WAIT_S)
+            del alive, results, result  # or weak references would never end
+        self._drainer = None
 
     def iter_native(
         self, result: Any, *args: Any, on_interval: Callable[[], Any] | None = None, **options: Any
@@ -269,7 +337,7 @@ class ResultBackend(KeyValueStoreBackend):
                 body.delay(results)
             except (OutcomeUnknown, OperationalError) as error:
                 _log.warning("the body of chord %s is sent again: %s", group, error)
-                self._sleep(POLL_MAX_S)
+                self._sleep(RESEND_S)
             else:
                 return
 
@@ -301,12 +369,16 @@ class ResultBackend(KeyValueStoreBackend):
         return self._client._run(start)
 
     def _run_with_retries(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Run an idempotent call, and retry it until a node responds."""
-        return self._client._run(
-            lambda client: retry_until_resolved(
-                client.clock, "a call of the result backend", lambda _key: start(client)
-            ),
-        )
+        return self._run(partial(_with_retries, start))
+
+
+async def _with_retries(
+    start: Callable[[AsyncClient], Coroutine[Any, Any, R]], client: AsyncClient
+) -> R:
+    """Run an idempotent call, and retry it until a node responds."""
+    return await retry_until_resolved(
+        client.clock, "a call of the result backend", lambda _key: start(client)
+    )
 
 
 def _nest(group: Any, results: dict[str, Any]) -> list[Any]:

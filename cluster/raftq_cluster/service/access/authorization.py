@@ -8,7 +8,7 @@ tokens have changed, and then uses the token's current permissions.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -405,10 +405,12 @@ class AuthorizedService:
         assert isinstance(checked, op.Modify)
         return await self._read(queries.DryRun(checked), stale=stale)
 
-    def next_change(self, id_: str, *, watch: Watch = "any_change") -> asyncio.Future[bool]:
+    def next_change(
+        self, ids: Collection[str], *, watch: Watch = "any_change"
+    ) -> asyncio.Future[bool]:
         """Like :meth:`Service.next_change`. It needs no permission, because it carries no task data."""
         self.check_token()
-        return self._service.next_change(id_, self.tenant, watch=watch)
+        return self._service.next_change(ids, self.tenant, watch=watch)
 
     def events(self) -> EventView:
         """Return a view of the recent events in the queues that the token may read."""

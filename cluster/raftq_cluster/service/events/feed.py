@@ -1,7 +1,7 @@
 """Store the events that the backend reports, and wake the callers that wait for new events or for a task to change."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from itertools import compress
 from operator import itemgetter
@@ -38,15 +38,19 @@ class Watches:
     def __len__(self) -> int:
         return self._count
 
-    def next_change(self, id_: str, watch: Watch = "any_change") -> asyncio.Future[bool]:
-        """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
+    def next_change(
+        self, ids: Collection[str], watch: Watch = "any_change"
+    ) -> asyncio.Future[bool]:
+        """Return a future that completes when one of these distinct tasks should be read again. Cancel it after use.
 
         Its result is True if an event woke it. Claims, retries, moves and deletions wake every caller. Events of the
         kind ``CHANGED``, such as a new value, wake only ``any_change``, and a new record in a log only ``logs``.
+        So does a write of a doc, whose id is ``"NAMESPACE ID"`` here.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
-        self._waiting.setdefault(id_, {})[future] = watch
+        for id_ in ids:
+            self._waiting.setdefault(id_, {})[future] = watch
         self._count += 1
         interval_s = max(RECHECK_S, self._count / MAX_RECHECKS_PER_S)
         timer = loop.call_later(interval_s, _finish, future, False)
@@ -54,9 +58,10 @@ class Watches:
         def unregister(_: object) -> None:
             timer.cancel()
             self._count -= 1
-            del self._waiting[id_][future]
-            if not self._waiting[id_]:
-                del self._waiting[id_]
+            for id_ in ids:
+                del self._waiting[id_][future]
+                if not self._waiting[id_]:
+                    del self._waiting[id_]
 
         future.add_done_callback(unregister)
         return future
@@ -135,7 +140,7 @@ class EventFeed:
         self._history.record_history(index, now_ms, marks)
 
     def logged(self, ids: Sequence[str]) -> None:
-        """Take the ids of the tasks whose logs have grown."""
+        """Take the ids of the tasks whose logs have grown, and of the docs that were written."""
         self.watches.wake_log_readers(ids)
 
     def set_outage(self, outage: str) -> None:
