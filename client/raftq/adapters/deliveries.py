@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import DependencyError, RaftqError
-from raftq.model.tasks import Change, Task, next_attempt
+from raftq.errors import DependencyError
+from raftq.model.tasks import Change, Modification, Target, Task, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.wire.names import dead_letter_queue
+from raftq.worker.commits import Committer
 from raftq.worker.leases import Lease, LeaseRenewer
-from raftq.worker.outages import retry_until_resolved
 from raftq.worker.stats import WorkerStats
 
 RETRY_BACKOFF: Final = Backoff(1.0, 600.0)
@@ -31,7 +31,7 @@ class Deliveries:
     """The tasks that one consumer has claimed and not yet settled."""
 
     def __init__(self, client: AsyncClient, lease_s: float) -> None:
-        self._client = client
+        self._commits = Committer(client, client.clock, WorkerStats())
         self._leases = LeaseRenewer(client, lease_s, client.clock, WorkerStats())
         self._held: dict[str, Lease] = {}
         self._settling: set[asyncio.Task[None]] = set()
@@ -124,21 +124,14 @@ class Deliveries:
         """Stop renewing a task, then apply ``change`` to its latest version. Without ``change``, delete the task."""
         await self._leases.freeze(lease)
         task = lease.task
-        changes = [] if change is None else [change(task)]
-        deletes = [task] if change is None else []
-        try:
-            await retry_until_resolved(
-                self._client.clock,
-                f"the end of task {task.id}",
-                lambda key: self._client.modify(
-                    changes=changes, deletes=deletes, idempotency_key=key
-                ),
-            )
-        except DependencyError as error:
+        parts = Modification(changes=[change(task)]) if change else Target(task.id, task.version)
+        outcome = asyncio.Queue[Exception | None]()
+        self._commits.submit(parts, outcome.put_nowait)
+        error = await outcome.get()
+        self._leases.drop(lease)
+        if isinstance(error, DependencyError):
             _log.warning(
                 "task %s was lost before it was settled, and may run again: %s", task.id, error
             )
-        except RaftqError as error:
+        elif error is not None:
             _log.error("task %s cannot be settled, and may run again: %s", task.id, error)
-        finally:
-            self._leases.drop(lease)

@@ -5,8 +5,8 @@ reset the error and ``attempt``, and move each task to the queue ``to`` or, if t
 """
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final, Literal, NamedTuple, Self, TypeVar, Unpack
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple, Self, TypeVar, Unpack
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -1214,7 +1214,9 @@ class AsyncClient:
             )
         return complete_reply(modified, request, known or [None] * len(request.changes))
 
-    def _enqueue(self, inserts: Sequence[Insert], idempotency_key: str = "") -> Awaitable[Receipts]:
+    def _enqueue(
+        self, inserts: Sequence[Insert], idempotency_key: str = ""
+    ) -> Coroutine[Any, Any, Receipts]:
         parts = [insert_document(insert, self._max_value_bytes) for insert in inserts]
         request = documents.ModifyRequest(claimant=self.claimant, inserts=parts)
         return self._calls.change(

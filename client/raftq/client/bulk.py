@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from msgspec import Raw
+
 from raftq.client.async_client import FIRST, ErrorFilter, modify_skipping_conflicts
 from raftq.client.sync_client import Client
 from raftq.model.tasks import Task, has_lease
@@ -24,7 +26,7 @@ def batches(
 ) -> Iterator[list[T]]:
     """Yield the items in lists, one for each request. An item above ``MAX_BATCH_BYTES`` gets a list of its own.
 
-    ``value_of`` must return bytes, or a value that ``json.dumps`` accepts. ``extra_bytes`` is added for each item.
+    ``value_of`` must return bytes, JSON text, or a value that ``json.dumps`` accepts. ``extra_bytes`` is added for each item.
     """
     batch: list[T] = []
     size_bytes = 0
@@ -40,7 +42,7 @@ def batches(
 
 
 def _size_bytes(value: Any) -> int:
-    return len(value) if isinstance(value, bytes) else len(json.dumps(value))
+    return len(value) if isinstance(value, bytes | Raw) else len(json.dumps(value))
 
 
 def delete_unclaimed(

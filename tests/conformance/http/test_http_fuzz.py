@@ -145,13 +145,15 @@ def test_node_conforms_to_openapi_document(
     )
 
 
-def has_invalid_selection(case: schemathesis.Case) -> bool:
+def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: PLR0911 - one for each path
     """Return whether a request combines filters in a way that its schema allows and its description forbids."""
     fields = case.body if isinstance(case.body, dict) else case.query
     given = {name for name, value in fields.items() if value}
     selection = given & {"id", "key", "workflow"}
     names_one_workflow = selection in ({"id"}, {"id", "workflow"}, {"key", "workflow"})
     match case.path:
+        case "/v1/docs":
+            return "known_version" in fields or "wait_ms" in given
         case "/v1/tasks":
             return "key" in given and bool(given & {"id", "after", "cursor"})
         case "/v1/history/delete":

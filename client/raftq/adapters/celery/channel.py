@@ -165,7 +165,9 @@ class Channel(virtual.Channel):
 
     def write(self, inserts: list[Insert]) -> None:
         """Insert the tasks of a message or of a ``PublishBatch``; atomically if they fit into one request."""
-        if inserts:
+        if len(inserts) == 1:
+            self._client._call(lambda client: client._enqueue(inserts))
+        else:
             self._client.put_many(inserts)
 
     def encode_body(self, body: Any, encoding: str | None = None) -> tuple[Any, str]:

@@ -22,6 +22,7 @@ WAIT_S: Final = 20  # how long one claim waits for tasks
 MAX_CLAIM: Final = 100  # the most tasks that one claim asks for
 MAX_QUEUES: Final = 64  # the most queues that one feed consumes from
 DEFAULT_PREFETCH: Final = 1_000  # the prefetch limit if the application sets none
+LINGER_S: Final = 0.005  # how long an acknowledgement may wait for others (scripts/bench celery)
 RETRY_BACKOFF: Final = Backoff(0.1, 1.0)  # seconds between retries of a failed claim
 
 _log = logging.getLogger("raftq.adapters")
@@ -48,6 +49,8 @@ class Feed:
         self._on_arrival = on_arrival
         self._deliveries = Deliveries(client, lease_s)
         self._unacked = set[str]()  # tags of deliveries that count toward the prefetch limit
+        self._finished: list[str] = []  # tags whose acknowledgements linger
+        self._linger: asyncio.TimerHandle | None = None
         self._limit = DEFAULT_PREFETCH
         self._sources: dict[str, Source] = {}  # by the queue's name in the cluster
         # Set when the claim loop must choose its queues again: the sources have changed, or a full feed has capacity.
@@ -57,11 +60,16 @@ class Feed:
 
     def call_threadsafe(self, action: Callable[["Feed"], None]) -> "Future[None]":
         """Call ``action(self)`` in the feed's event loop. Thread-safe; calls run in the order in which they were made."""
+        done = Future[None]()
 
-        async def call() -> None:
-            action(self)
+        def call() -> None:
+            try:
+                done.set_result(action(self))
+            except Exception as error:  # noqa: BLE001 - the caller gets it
+                done.set_exception(error)
 
-        return asyncio.run_coroutine_threadsafe(call(), self._loop)
+        self._loop.call_soon_threadsafe(call)
+        return done
 
     @property
     def is_idle(self) -> bool:
@@ -86,6 +94,7 @@ class Feed:
 
         The channel's thread must wait for this call, because it must not read the inbox meanwhile.
         """
+        self._delete_finished()
         self._sources = {
             queue: source for queue, source in self._sources.items() if source.name != name
         }
@@ -108,17 +117,30 @@ class Feed:
         self._resume_claiming(was_full=was_full)
 
     def finish(self, tag: str) -> None:
-        """Delete a task that is done."""
-        self._deliveries.finish(tag)
-        self._mark_settled(tag)
+        """Delete a task that is done. While the consumer has enough others, several share one commit and one claim."""
+        self._finished.append(tag)
+        if 2 * len(self._finished) >= len(self._unacked):
+            self._delete_finished()
+        elif self._linger is None:
+            self._linger = self._loop.call_later(LINGER_S, self._delete_finished)
+
+    def _delete_finished(self) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+        tags, self._finished, self._linger = self._finished, [], None
+        for tag in tags:
+            self._deliveries.finish(tag)
+            self._mark_settled(tag)
 
     def release(self, tag: str, *, was_started: bool = True) -> None:
         """Release a task, so that others can claim it."""
+        self._delete_finished()
         self._deliveries.release(tag, was_started=was_started)
         self._mark_settled(tag)
 
     def dead_letter(self, tag: str, err: str) -> None:
         """Move a task that was rejected to the dead-letter queue."""
+        self._delete_finished()
         self._deliveries.dead_letter(tag, err)
         self._mark_settled(tag)
 
@@ -132,6 +154,7 @@ class Feed:
 
     async def close(self) -> None:
         """Stop claiming, and release all held tasks."""
+        self._delete_finished()
         self._claiming.cancel()
         await asyncio.gather(self._claiming, return_exceptions=True)
         await self._deliveries.close()

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeAlias
 
 from kombu.exceptions import DecodeError
 from kombu.utils import json as kombu_json
-from msgspec import Struct, UnsetType, ValidationError, convert
+from msgspec import Raw, Struct, UnsetType, ValidationError, convert
 
 from raftq.adapters.names import function_header
 from raftq.model.tasks import Insert, Task
@@ -47,7 +47,7 @@ class _Links(Struct):
 
 def insert_of(queue: str, message: Message, expires: Duration | None = None) -> Insert:
     """Convert a message to a task. An ETA becomes the arrival time, so no worker has to hold the task until then."""
-    value = json.loads(kombu_json.dumps(message))  # only kombu can serialize some header types
+    value = Raw(kombu_json.dumps(message).encode())  # only kombu can serialize some header types
     priority = message["properties"].get("priority") or 0
     headers = message.get("headers") or {}
     return Insert(
