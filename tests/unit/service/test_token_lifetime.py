@@ -21,6 +21,7 @@ from raftq_cluster.service.verbs import VERBS, call
 pytestmark = pytest.mark.asyncio
 
 WAITS: Final[dict[str, dict[str, Any]]] = {
+    "docs": {"namespace": "/q/a", "id": ["d"]},
     "claim": {"queues": ["/q/empty"]},
     "task": {"id": "t", "newer_than": 0},
     "job": {"id": "t"},

@@ -64,7 +64,8 @@ class Feed:
 
         def call() -> None:
             try:
-                done.set_result(action(self))
+                action(self)
+                done.set_result(None)
             except Exception as error:  # noqa: BLE001 - the caller gets it
                 done.set_exception(error)
 
