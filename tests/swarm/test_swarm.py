@@ -105,7 +105,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "    self._remove_bucket(",
         "    if queue.rate is not None: self._remove_bucket(",
         "recount differs: empty queues",
-        3030,
+        3123,
     ),
     "the fast path of a claim ignores throttled groups": (
         leases.claim,
@@ -126,7 +126,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.has_overdue_task(now_ms)",
         "False",
         "an expired task is delivered",
-        867,
+        1081,
     ),
     "a move does not restart the retention": (
         modification._as_moved,
@@ -399,14 +399,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "may_owe_undos(state, row)",
         "False",
         "a replacement stops a workflow",
-        71,
+        742,
     ),
     "a rerun deletes a failed workflow": (
         task_keys.retire,
         "old.id in state.logs",
         "False",
         "a replacement destroys a journal",
-        258,
+        676,
     ),
     "a rerun waits only for a held workflow": (
         task_keys._running_before,
