@@ -15,7 +15,7 @@ from tests.support.state_machine.workflow_table import (
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import events, permissions, queries
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
+from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields
 from raftq_cluster.core.log_records import SIGNAL, LogRecord
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import FailedPart, Posted
@@ -235,7 +235,7 @@ def test_import_refuses_suspended_task_that_is_held(table):
 
 def test_post_reaches_workflow_that_its_modification_starts_but_no_second_one(table):
     start = op.Insert(QUEUE, "flow", kind=WORKFLOW, optional=KEYED)
-    assert table.send(start._replace(kind=""), BY_KEY).code == "task_not_found"
+    assert table.send(start._replace(kind=JOB), BY_KEY).code == "task_not_found"
     assert table.accepted(start, BY_KEY).posted == (Posted("flow", True, QUEUE),)
     assert len(table.inbox()) == 1
     table.accepted(deleting(table.task("flow")))
