@@ -151,11 +151,13 @@ class RequestGenerator:
             modify["inserts"] = self._value(inserts.name, inserts.type)
 
     def _aim_signal(self, signal: Document) -> None:
-        """Name a known workflow, either by its id or by its function and key."""
+        """Name a known workflow, either by its id or by its function and key. One to start may be new."""
         workflows = [it for it in self._rows.values() if it.get("kind") == "workflow"]
         to = self._chance.choice(workflows or [{"id": "x", "queue": self.queue()}])
         signal.pop("id", None)
-        if signal.pop("key", None) and "key" in to:
+        if "start" in signal:
+            signal.update(workflow=self._string("workflow"), key=self._string("key"))
+        elif signal.pop("key", None) and "key" in to:
             signal.update(workflow=to["queue"], key=to["key"])
         else:
             signal.pop("workflow", None)

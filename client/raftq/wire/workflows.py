@@ -81,7 +81,7 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     longer, repeat the request with the same ``signal_id``.
 
     With ``start``, the same transaction starts the workflow unless ``key`` is in use. That also needs the permission
-    ``insert``. A retry never starts a second one within those five minutes: it fails with ``idempotency_key_reused``.
+    ``insert``. A retry never starts a second one within those five minutes: it fails with ``invalid``.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]

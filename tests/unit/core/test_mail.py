@@ -239,5 +239,5 @@ def test_post_reaches_workflow_that_its_modification_starts_but_no_second_one(ta
     assert table.accepted(start, BY_KEY).posted == (Posted("flow", True, QUEUE),)
     assert len(table.inbox()) == 1
     table.accepted(deleting(table.task("flow")))
-    assert table.send(start, BY_KEY).code == "idempotency_key_reused"
+    assert table.send(start, BY_KEY).code == "invalid"
     assert not table.machine.tasks

@@ -12,6 +12,7 @@ from typing import Any, Final
 import pytest
 from aiohttp import ClientSession
 from msgspec import Raw, Struct, inspect, json
+from msgspec.structs import replace
 from tests.support.extreme_values import Path, extremes, plain
 from tests.support.in_process.node import START_MS, ManualClock, http_server, listening
 from tests.support.in_process.shard_pair import JoinedShards, joined_shards
@@ -116,7 +117,12 @@ def names_of(team: str, number: str) -> dict[str, Any]:
 
 def cases_of(name: str) -> list[tuple[Path, bytes]]:
     type_ = inspect.type_info(STORED_FORMS.get(name) or VERBS[name].request)
-    return [(path, json.encode(it)) for path, it in extremes(type_, names_of("blog", NUMBER))]
+    known = names_of("blog", NUMBER)
+    by_key = {"id": "", "workflow": known["queue"], "key": "k"}  # which a signal's ``start`` needs
+    return [
+        (path, json.encode(replace(it, **by_key) if "WorkflowStart" in path else it))
+        for path, it in extremes(type_, known)
+    ]
 
 
 def is_valid(name: str, text: bytes) -> bool:

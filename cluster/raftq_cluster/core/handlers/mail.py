@@ -99,7 +99,7 @@ def recipients(
             return Refused("task_not_found", f"there is no workflow {which}")
         elif earlier := _stored_receipt(state, _receipt_key(post)):
             detail = f"the signal has already gone to {earlier.id}, which no longer has the key"
-            return Refused("idempotency_key_reused", detail)
+            return Refused("invalid", detail)
         else:
             found.append(started[post.queue, post.key])
     return found
