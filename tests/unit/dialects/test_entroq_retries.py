@@ -244,7 +244,7 @@ async def test_retrying_caller_keeps_the_key_while_an_earlier_attempt_can_still_
 async def test_sqs_call_spends_no_key_after_a_retry(
     trouble: tuple[Trouble, ...], spent: int
 ) -> None:
-    keys = Mock()
+    keys = Mock(pop_operations=lambda _service: [])
     call = sqs.Call(sqs.Shared(spent_keys=keys), Troubled(*trouble), "", "", "", "", is_small=False)
     await call.run([op.Modify(op.MODIFY, op.Header("k"), "c", [op.Insert("/q", "a")])])
     call.spend_key("k")
