@@ -170,11 +170,13 @@ async def write(service: Any, name: str, number: str, text: bytes) -> bool:
     try:
         if name in STORED_FORMS:
             await prepare(service, known, {name: value})
-        if name == "fork_workflow":  # only one that has ended can be forked
+        if suffix := {"fork_workflow": "/err", "run_again": "/done/gc=0"}.get(
+            name
+        ):  # it must be over
             change = {
                 "id": known["id"],
                 "version": 1,
-                "queue": f"{known['queue']}/err",
+                "queue": known["queue"] + suffix,
                 "delay_ms": 0,
             }
             await ask(service, "modify", {"claimant": "worker", "changes": [change]})

@@ -118,6 +118,7 @@ _FAILURE: Final = {
     "first": _NOW_MS - 60_000,
     "last": _NOW_MS,
     "examples": [_ID],
+    "example": "RecipientRefused: ada@example.org: no such mailbox",
 }
 
 EXAMPLES: Final[dict[str, Example]] = {
