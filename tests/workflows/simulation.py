@@ -316,10 +316,14 @@ class Run:
             if queue.name.endswith("/err"):
                 failed = await self.client.tasks(queue.name)
                 await self.client.modify(deletes=[task.delete(force=True) for task in failed])
-        await self.clock.sleep(2 * 86_400)
-        await self.client.configure("/shop/*")  # any write lets time pass in the cluster
-        await self.clock.sleep(60)
-        assert not (queues := await self.client.queues()), f"tasks remain: {queues}"
+        # A failed child whose parent is collected after it is examined again an hour later, and so on for its children.
+        for wait_s in (2 * 86_400, 3_600, 3_600, 3_600):
+            await self.clock.sleep(wait_s)
+            await self.client.configure("/shop/*")  # any write lets time pass in the cluster
+            await self.clock.sleep(60)
+            if not (queues := await self.client.queues()):
+                break
+        assert not queues, f"tasks remain: {await self.client.tasks(queues[0].name)}"
         machine = self.machine
         left = (
             machine.value_bytes,

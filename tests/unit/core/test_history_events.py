@@ -4,6 +4,7 @@ import pytest
 
 from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.queue_settings import MAX_HISTORY_MS
+from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.machine import Machine
@@ -34,8 +35,8 @@ def test_modify_attaches_each_result_to_its_task() -> None:
     finish = MODIFY._replace(
         deletes=[op.Delete("a", 1), op.Delete("b", 1, op.DeleteOptions(result=b"{}"))]
     )
-    events = events_of(running("a", "b"), 20, finish)
-    assert [(it.kind, it.before.id, it.started, it.result) for it in events] == [
+    found = events_of(running("a", "b"), 20, finish)
+    assert [(it.kind, it.before.id, it.started, it.result) for it in found] == [
         (events.DONE, "a", 10, b""),
         (events.DONE, "b", 10, b"{}"),
     ]
@@ -44,16 +45,16 @@ def test_modify_attaches_each_result_to_its_task() -> None:
 def test_modify_with_a_result_gives_none_to_a_task_that_it_retries() -> None:
     retry = op.Change("a", 1, arrival=op.DELAY, ms=5, err="again")
     finish = op.Delete("b", 1, op.DeleteOptions(result=b"{}"))
-    events = events_of(running("a", "b"), 20, MODIFY._replace(changes=[retry], deletes=[finish]))
-    assert {it.before.id: it.result for it in events} == {"a": b"", "b": b"{}"}
+    found = events_of(running("a", "b"), 20, MODIFY._replace(changes=[retry], deletes=[finish]))
+    assert {it.before.id: it.result for it in found} == {"a": b"", "b": b"{}"}
 
 
 def test_events_keep_start_for_late_holder_and_skip_plain_changes() -> None:
     machine = running("a")
     assert events_of(machine, 20, MODIFY._replace(changes=[op.Change("a", 1, value=b"1")])) == []
     failure = op.Change("a", 2, "q/err", op.DELAY, err="no")
-    events = events_of(machine, 500, MODIFY._replace(changes=[failure], deletes=()))
-    assert [(it.kind, it.started) for it in events] == [(events.EXPIRED, 10), (events.FAILED, 10)]
+    found = events_of(machine, 500, MODIFY._replace(changes=[failure], deletes=()))
+    assert [(it.kind, it.started) for it in found] == [(events.EXPIRED, 10), (events.FAILED, 10)]
     assert events_of(machine, 600, MODIFY._replace(deletes=[op.Delete("a", 3)])) == []
 
 
@@ -111,7 +112,7 @@ def test_only_the_event_that_ends_a_workflow_has_its_journal() -> None:
     appends = op.More(appends=[op.Append(id_, 1, 0, b"7") for id_ in "ab"])
     retry = op.Change("b", 1, arrival=op.DELAY, ms=5, err="again")
     end = MODIFY._replace(deletes=[op.Delete("a", 1)], changes=[retry])
-    events = events_of(machine, 20, MODIFY._replace(more=appends), end)
-    journals = {event.before.id: event.journal for event in events}
+    found = events_of(machine, 20, MODIFY._replace(more=appends), end)
+    journals = {event.before.id: event.journal for event in found}
     assert journals["b"] is None
     assert [record.value for record in records_of(journals["a"])] == [b"7"]

@@ -4,6 +4,7 @@ Work is the number of lines of Python that run, so the speed of the machine does
 """
 
 import asyncio
+import re
 import sys
 import threading
 import tracemalloc
@@ -60,6 +61,8 @@ READERS: Final[dict[str, Callable[[Any], Awaitable[Any]]]] = {
     "fork": partial(ask, verb="fork_workflow", id="u", dry_run=True),
     "fork at a step": partial(ask, verb="fork_workflow", id="u", step=2, dry_run=True),
 }
+# The node's timers run meanwhile, and more often on a slow machine.
+READING_CODE: Final = re.compile(r"\.(wire|workflows|jobs|protocol|rows|log_records|task_logs)\b")
 
 
 class LineCounter:
@@ -68,7 +71,9 @@ class LineCounter:
     def __init__(self) -> None:
         self.by_thread = Counter[int]()
 
-    def _trace(self, _frame: Any, _event: str, _argument: Any) -> Any:
+    def _trace(self, frame: Any, event: str, _argument: Any) -> Any:
+        if event == "call" and not READING_CODE.search(frame.f_globals.get("__name__", "")):
+            return None
         self.by_thread[threading.get_ident()] += 1
         return self._trace
 

@@ -19,7 +19,7 @@ from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.names import check_group, check_queue
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
@@ -162,6 +162,7 @@ class Listing:
 
     async def _queues(self) -> list[Queue]:
         name, path = self._selection.queue, self._selection.path
+        check_group(self._selection.group)
         if name and path:
             raise Refusal("invalid", "at most one of queue and path can be given", field="path")
         if name:
