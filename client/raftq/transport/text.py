@@ -15,6 +15,7 @@ import asyncio
 import math
 import re
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeAlias, cast
 
 from aiohappyeyeballs import start_connection
@@ -350,7 +351,7 @@ class _Connection(asyncio.BufferedProtocol):
     def data_received(self, data: bytes) -> None:
         """Parse the received bytes, and resolve the future of each call whose reply is complete."""
         self._last_heard_at = self._loop.time()
-        self._pinged_at = 0.0
+        self._pinged_at, self._was_blocked = 0.0, False
         if len(self._first_bytes) < _MAX_FIRST_BYTES:
             self._first_bytes += data[:_MAX_FIRST_BYTES]
         try:
@@ -494,8 +495,12 @@ class _Connection(asyncio.BufferedProtocol):
 
 async def _connect_socket(address: Address) -> socket.socket:
     """Try the host's IP addresses in parallel, because one may never respond, such as that of a deleted pod."""
-    loop = asyncio.get_running_loop()
-    candidates = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    executor = ThreadPoolExecutor(1)  # the application may keep the loop's default executor busy
+    lookup = executor.submit(
+        socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM
+    )
+    executor.shutdown(wait=False)
+    candidates = await asyncio.wrap_future(lookup)
     # asyncio's own Happy Eyeballs leaks a socket if it is cancelled just as it connects, and uvloop has none.
     return await start_connection(candidates, happy_eyeballs_delay=NEXT_ADDRESS_S)
 

@@ -20,6 +20,7 @@ from tests.support.client.scripted_node import (
 
 import raftq
 from raftq.client import loop_clients
+from raftq.testing.clock import settle
 from raftq.transport import text
 
 pytestmark = pytest.mark.asyncio
@@ -119,14 +120,22 @@ async def test_acall_in_flight_at_close_raises_outcome_unknown(node, client):
 
 
 async def test_acall_outlasts_loop_that_was_blocked_past_timeout(node, client, monkeypatch):
-    call = await start_unanswered(node, client)
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(text, "QUIET_S", 30.0)
-    monkeypatch.setattr(loop, "time", lambda time=loop.time: time() + 100)
-    for _ in range(3):  # timers fire before the reply is read
-        await asyncio.sleep(0)
-    node.say(well_behaved(node.calls[1]))
-    assert (await call).queue == "q"
+    for _ in range(2):
+        call = await start_unanswered(node, client)
+        monkeypatch.setattr(loop, "time", lambda time=loop.time: time() + 100)
+        await settle()  # timers fire before the reply is read
+        node.say(well_behaved(node.calls[-1]))
+        await call
+    assert len(node.calls) == 3  # none was retried
+
+
+async def test_acall_connects_without_default_executor_of_loop(client, monkeypatch):
+    loop = asyncio.get_running_loop()
+    with monkeypatch.context() as patched:
+        patched.setattr(loop, "_default_executor", object())
+        await put(client)
 
 
 async def own_client(client: raftq.Client) -> raftq.AsyncClient:

@@ -366,13 +366,13 @@ async def test_text_channel_falls_back_to_other_address_of_name(
     node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()
-    look_up, connect = loop.getaddrinfo, loop.sock_connect
+    look_up, connect = socket.getaddrinfo, loop.sock_connect
     port = parse_urls(node.url)[0].port
 
-    async def both(_host: str, *args: object, **options: object) -> list[object]:
+    def both(_host: str, *args: object, **options: object) -> list[object]:
         return [
-            *await look_up("127.0.0.77", *args, **options),
-            *await look_up("127.0.0.1", *args, **options),
+            *look_up("127.0.0.77", *args, **options),
+            *look_up("127.0.0.1", *args, **options),
         ]
 
     async def silent_at_77(sock: object, address: tuple[str, int]) -> None:
@@ -380,7 +380,7 @@ async def test_text_channel_falls_back_to_other_address_of_name(
             await asyncio.Event().wait()
         await connect(sock, address)
 
-    monkeypatch.setattr(loop, "getaddrinfo", both)
+    monkeypatch.setattr(socket, "getaddrinfo", both)
     monkeypatch.setattr(loop, "sock_connect", silent_at_77)
     channel = TextChannel(*parse_urls(f"raftq://queue.test:{port}"))
     assert await channel.send("time", BODY, TIMEOUT_S)
