@@ -162,12 +162,28 @@ def test_modules_have_docstrings() -> None:
     assert silent == []
 
 
-def test_compiled_modules_have_no_lazy_generator_expression() -> None:
-    """In the compiled build, all of it is calculated at once: a page of ten tasks would look at a million."""
+def compiled_modules() -> list[Path]:
     build = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]
     globs = build["targets"]["wheel"]["hooks"]["custom"]["modules"]
+    return [path for name in globs for path in ROOT.glob(name)]
+
+
+def test_compiled_modules_do_not_reuse_name_of_compiled_exception() -> None:
+    """mypyc 2.5 gives the name the class of its first ``except``, so a later one raises TypeError."""
+    nodes = [node for path in compiled_modules() for node in ast.walk(ast.parse(path.read_text()))]
+    classes = {node.name for node in nodes if isinstance(node, ast.ClassDef)}
+    for function in [it for it in nodes if isinstance(it, ast.FunctionDef | ast.AsyncFunctionDef)]:
+        first: dict[str, str] = {}
+        for it in ast.walk(function):
+            if isinstance(it, ast.ExceptHandler) and it.name and it.type:
+                class_ = first.setdefault(it.name, ast.unparse(it.type))
+                assert class_ not in classes or class_ == ast.unparse(it.type), function.name
+
+
+def test_compiled_modules_have_no_lazy_generator_expression() -> None:
+    """In the compiled build, all of it is calculated at once: a page of ten tasks would look at a million."""
     found = []
-    for path in [path for name in globs for path in ROOT.glob(name)]:
+    for path in compiled_modules():
         nodes = list(ast.walk(ast.parse(path.read_text())))
         consumed = {
             id(argument)
