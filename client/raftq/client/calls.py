@@ -36,6 +36,7 @@ from raftq.transport.clock import Clock
 from raftq.transport.event_loop import enter_loop, running_loop
 from raftq.wire import documents
 from raftq.wire.docs import ClaimDocsRequest
+from raftq.wire.durations import duration_ms
 from raftq.wire.events import EventsRequest
 from raftq.wire.jobs import ActionRequest, RunAgainRequest
 from raftq.wire.queue_settings import ConfigureRequest
@@ -419,30 +420,26 @@ def insert_document(insert: Insert, max_value_bytes: int) -> documents.Insert:
     """
     if insert.at is not None and insert.delay_ms is not None:
         raise InvalidRequest("at most one of at and delay can be given")
-    value, value_b64 = encode_value(insert.value, max_value_bytes)
-    delay_ms, expires_ms, keep_ms = insert.delay_ms, insert.expires_ms, insert.keep_ms
+    # Assignments are faster than keywords, for each of which msgspec searches the fields (``scripts/bench jobs``).
+    document = documents.Insert(queue=insert.queue)
+    document.value, document.value_b64 = encode_value(insert.value, max_value_bytes)
     # None means the default, also in the fields whose type does not allow None, because callers may be untyped.
-    return documents.Insert(
-        queue=insert.queue,
-        id=UNSET if insert.id is None else insert.id,
-        at=UNSET if insert.at is None else insert.at,
-        delay_ms=UNSET if delay_ms is None else delay_ms,
-        value=value,
-        value_b64=value_b64,
-        attempt=0 if insert.attempt is None else insert.attempt,
-        priority=0 if insert.priority is None else insert.priority,
-        err="" if insert.err is None else insert.err,
-        after=list(insert.after),
-        group="" if insert.group is None else insert.group,
-        expires_ms=UNSET if expires_ms is None else expires_ms,
-        keep_ms=UNSET if keep_ms is None else keep_ms,
-        key=insert.key or "",
-        if_key_exists=insert.if_key_exists,
-        after_needs=insert.after_needs,
-        kind=insert.kind,
-        headers=dict(insert.headers) if insert.headers else {},
-        parent=insert.parent or UNSET,
-    )
+    document.id = UNSET if insert.id is None else insert.id
+    document.at = UNSET if insert.at is None else insert.at
+    document.delay_ms = UNSET if insert.delay is None else duration_ms(insert.delay)
+    document.expires_ms = UNSET if insert.expires is None else duration_ms(insert.expires)
+    document.keep_ms = UNSET if insert.keep is None else duration_ms(insert.keep)
+    document.attempt = 0 if insert.attempt is None else insert.attempt
+    document.priority = 0 if insert.priority is None else insert.priority
+    document.err = "" if insert.err is None else insert.err
+    document.group = "" if insert.group is None else insert.group
+    document.key, document.if_key_exists = insert.key or "", insert.if_key_exists
+    document.kind, document.parent = insert.kind, insert.parent or UNSET
+    document.after += insert.after
+    document.after_needs = insert.after_needs
+    if insert.headers:
+        document.headers = dict(insert.headers)
+    return document
 
 
 def check_unique_ids(inserts: Sequence[documents.Insert]) -> None:

@@ -385,7 +385,7 @@ def _new_id() -> str:
 
     So jobs that are enqueued together share a few pages of the history's index (``scripts/bench history``).
     """
-    return f"{int(time.time() * 8) % 16**3:03x}{os.urandom(9).hex()[:17]}"
+    return ((int(time.time() * 8) % 16**3).to_bytes(2) + os.urandom(9)).hex()[1:21]
 
 
 def _stored_group(group: object) -> str:

@@ -46,6 +46,7 @@ _FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
 _NO_CHANGE_OPTIONS: Final = op.ChangeOptions()
 T = TypeVar("T")
 OperationT = TypeVar("OperationT", bound=op.Operation)
+_new: Final = tuple.__new__
 
 
 class Builder(Protocol):
@@ -159,15 +160,7 @@ def _draft_of(
     depends = []
     if document.depends:
         depends = [op.Depend(*target) for target in _targets(document.depends, "depends")]
-    return op.Modify(
-        kind=op.MODIFY,
-        header=(),
-        claimant=document.claimant,
-        inserts=inserts,
-        changes=changes,
-        deletes=deletes,
-        depends=depends,
-    )
+    return op.Modify(op.MODIFY, (), document.claimant, inserts, changes, deletes, depends)
 
 
 def _deletes_of(documents: Sequence[wire.Delete], fmt: Format) -> list[op.Delete]:
@@ -210,16 +203,7 @@ def with_ids(service: Builder, draft: op.Modify, header: HeaderTuple) -> op.Modi
             one if one.id else one._replace(id=service.new_id()) for one in parts.inserts
         ]
         more = op.More(*more)._replace(docs=parts._replace(inserts=doc_inserts))
-    return op.Modify(
-        kind=op.MODIFY,
-        header=header,
-        claimant=claimant,
-        inserts=inserts,
-        changes=changes,
-        deletes=deletes,
-        depends=depends,
-        more=more,
-    )
+    return op.Modify(op.MODIFY, header, claimant, inserts, changes, deletes, depends, more)
 
 
 def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Format) -> op.ClaimDocs:
@@ -306,24 +290,25 @@ def _insert_of(
     value, encoding = value_of(document.value, document.value_b64, "", limits, fmt)
     check_err(document.err, limits)
     check_group(document.group)
-    return op.Insert(
-        queue=document.queue,
-        id=id_ or generated_id,
-        arrival=arrival,
-        ms=ms,
-        value=value or b"",
-        encoding=encoding,
-        attempt=document.attempt,
-        priority=document.priority,
-        err=document.err,
-        is_new_id=bool(generated_id),
-        group=document.group,
-        optional=_optional_fields_of(document, limits),
-        kind=wire.KINDS.index(document.kind),
-        options=_insert_options_of(document)
-        if document.after or document.key or document.parent
-        else (),
+    has_options = document.after or document.key or document.parent
+    fields = (  # keywords take several times as long (``scripts/bench jobs``)
+        document.queue,
+        id_ or generated_id,
+        arrival,
+        ms,
+        value or b"",
+        encoding,
+        document.attempt,
+        document.priority,
+        document.err,
+        False,  # serial
+        bool(generated_id),  # is_new_id
+        document.group,
+        _optional_fields_of(document, limits),
+        wire.KINDS.index(document.kind),
+        _insert_options_of(document) if has_options else (),
     )
+    return _new(op.Insert, fields)
 
 
 def _insert_options_of(document: wire.Insert) -> op.InsertOptions:
