@@ -155,6 +155,16 @@ async def test_senders_to_one_workflow_share_their_reads_and_outlast_each_other(
     assert (service.quotas.journal_watches, service.quotas.watches.used) == ({}, 0)
 
 
+async def test_senders_beyond_the_limit_of_watches_do_not_fail_the_others(service, monkeypatch):
+    monkeypatch.setattr(service.quotas.watches, "total", 5)
+    id_ = (await ask(service, "start_workflow", workflow=ORDER, arguments={"number": 1})).id
+    send = partial(ask, service, "signal_workflow", id=id_, name="approved", wait_ms=200)
+    outcomes = await asyncio.gather(*[send() for _ in range(8)], return_exceptions=True)
+    assert [isinstance(it, Refusal) for it in outcomes[:3] + outcomes[5:]] == [False] * 3 + [
+        True
+    ] * 3
+
+
 async def test_signal_workflow_does_not_know_the_state_after_a_deletion(service):
     id_ = (await ask(service, "start_workflow", workflow=ORDER)).id
     sending = asyncio.create_task(ask(service, "signal_workflow", id=id_, name="a", wait_ms=60_000))

@@ -191,11 +191,11 @@ class _Watch:
                 sender.tell(sender.delivery_in(task, self._log, inbox, can_requeue=can_requeue))
             senders = [it for it in senders if it in self.senders and not it.settled.done()]
             if senders:
-                await self._until_change()
+                await self._until_change(senders[-1])
             if not senders or self.has_new_senders.is_set():
                 return
 
-    async def _until_change(self) -> None:
+    async def _until_change(self, newest: _Sender) -> None:
         request = LogsRequest(id=self._id, journal=self._position, wait_ms=_POLL_MS)
         poll = self._loop.create_task(self.store.ask("logs", request))
         waits = [poll, self._loop.create_task(self.has_new_senders.wait())]
@@ -205,7 +205,9 @@ class _Watch:
             for each in waits:
                 each.cancel()
             error = poll.exception() if poll.done() else None  # retrieved even if this is cancelled
-        if error is not None:
+        if isinstance(error, Refusal) and error.code == "too_busy":
+            newest.tell(error)  # the poll needs one of the watches that the senders hold
+        elif error is not None:
             raise error
 
     async def _read_to_end(self, senders: list[_Sender]) -> LogPage:
