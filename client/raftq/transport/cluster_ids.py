@@ -158,9 +158,7 @@ class ClusterIds:
             error.maybe_applied = False  # the caller's own request was not sent yet
             return error
         except (RaftqError, MalformedError):
-            cluster_id = (
-                channel.cluster_id or ""
-            )  # the caller's own request will report a lasting problem
+            cluster_id = channel.cluster_id or ""  # the caller's request reports a lasting problem
         channel.cluster_id = cluster_id
         self._nodes[index] = node = Node(channel.name, cluster_id)
         self._warn_if_mixed(node)

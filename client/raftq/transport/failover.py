@@ -71,9 +71,8 @@ class Failover:
         self._unknown_calls: OrderedDict[str, tuple[Node, float]] = OrderedDict()
         self._current = 0  # the position in ``_channels`` of the node that gets the next attempt
         self._moving: asyncio.Task[None] | None = None  # to the leader
-        self._claims: dict[
-            str, int
-        ] = {}  # the key of a claim in flight -> its node, where a ``forget`` ends its wait
+        # The key of a claim in flight -> its node, where a ``forget`` ends its wait.
+        self._claims: dict[str, int] = {}
         self._timeouts = timeouts or Timeouts()
         self._max_body_bytes = max_body_bytes
         self._is_closed = False

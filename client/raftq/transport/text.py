@@ -173,7 +173,7 @@ class TextChannel:
         """Connect. Concurrent calls share one attempt, which continues even if one of them is cancelled."""
         if self._is_closed:
             raise MisuseError("the client is closed")
-        if self._connecting is None:
+        if self._connecting is None or self._connecting.done():  # if cancelled before it began
             self._connecting = asyncio.get_running_loop().create_task(self._open())
             self._connecting.add_done_callback(_mark_retrieved)  # all callers may be cancelled
         connecting = self._connecting

@@ -68,9 +68,7 @@ class Committer:
         self._stats = stats
         self._waiting: list[_Commit] = []
         self._is_scheduled = False  # whether ``_send_waiting`` is about to take a batch
-        self._in_flight: list[
-            set[str]
-        ] = []  # for each request, the tasks to whose journals it appends
+        self._in_flight: list[set[str]] = []  # the tasks to which each request appends
         self._sent_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._running: set[asyncio.Task[None]] = set()
@@ -136,9 +134,8 @@ class Committer:
         if parts:
             batch = batch[:MAX_MERGED_COMMITS]
         del self._waiting[: len(batch)]
-        appended = {
-            getattr(it, "id", "") for part in parts for it in part.appends
-        }  # not checked yet
+        # The types of a handler's parts are not checked yet.
+        appended = {getattr(it, "id", "") for part in parts for it in part.appends}
         self._in_flight.append(appended)
         self._sent_s = self._clock.monotonic()
         self._schedule()

@@ -189,3 +189,19 @@ async def test_acall_in_forked_child_leaves_connection_of_parent_alone(node, cli
     await asyncio.to_thread(fork)
     keys = {call.document["idempotency_key"] for call in node.calls}
     assert (node.connections, len(keys)) == (4, 6)
+
+
+@pytest.mark.parametrize("iterations", range(1, 5))
+async def test_acall_works_after_application_has_cancelled_all_tasks(client, iterations):
+    async def shut_down() -> None:
+        await put(client)
+        call = asyncio.ensure_future(put(client))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        tasks = {call, *asyncio.all_tasks()} - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        assert (await put(client)).queue == "q"
+
+    await asyncio.to_thread(asyncio.run, shut_down())
