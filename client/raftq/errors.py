@@ -151,7 +151,7 @@ class JobNotFound(RaftqError):  # noqa: N818 - public name
 
 
 class SignalDropped(RaftqError):  # noqa: N818 - public name
-    """The workflow will never receive the signal. The message says why."""
+    """The workflow will never receive the signal, although a fork of it may. The message says why."""
 
     code = "signal_dropped"
 

@@ -563,6 +563,7 @@ class Runner:
             full = Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full', step=1)}")
             full._reason_code = "undo_failed" if undos else "needs_fork"
             raise full
+        machine.replies.drop_larger(SMALL_RESULT_BYTES, "the workflow's journal is full")
         kept = [
             each._replace(event=self._without_large_result(each.event, error))
             for each in events

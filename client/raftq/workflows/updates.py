@@ -146,8 +146,17 @@ class Replies:
         for number, request in list(self._open.items()):
             if not only_unreferenced or request() is None:
                 del self._open[number]
-                if number not in self._stored:
-                    self.unstored[number] = UpdateReply("unanswered", reason=reason)
+                self._leave_unanswered(number, reason)
+
+    def drop_larger(self, max_bytes: int, reason: str) -> None:
+        """Leave the updates unanswered whose unstored replies exceed a size."""
+        for number in [it for it, reply in self.unstored.items() if size_of(reply) > max_bytes]:
+            del self.unstored[number]
+            self._leave_unanswered(number, reason)
+
+    def _leave_unanswered(self, number: str, reason: str) -> None:
+        if number not in self._stored:
+            self.unstored[number] = UpdateReply("unanswered", reason=reason)
 
     def for_entry(self) -> dict[str, UpdateReply]:
         """Return the oldest unstored replies that fit into one entry."""

@@ -333,3 +333,46 @@ def test_with_start_starts_no_second_workflow_after_a_failure(jobs, counter):
         with pytest.raises(raftq.UpdateUnanswered, match="has failed"):
             handle.update(fill, 70_000, id="a")
     assert len(counter.list()) == 1
+
+
+def test_fork_answers_the_retry_of_an_update_that_the_original_has_dropped(app, jobs):
+    @app.workflow
+    async def slow(flow) -> None:
+        await flow.sleep("1h")
+        while request := await flow.receive(add):
+            request.reply(7)
+
+    handle = slow.enqueue()
+    handle.send(add, 1, id="a")
+    jobs.advance()
+    handle.cancel()
+    with pytest.raises(raftq.SignalDropped):
+        handle.update(add, 1, id="a")
+    fork = handle.fork(step=1)
+    jobs.advance("1h")
+    assert answers(fork) == [("replied", 7)]
+    assert (fork.update(add, 1, id="a"), len(answers(fork))) == (7, 1)
+
+
+def test_replies_leave_the_reserve_of_a_full_journal_to_the_undos(app, jobs, log, monkeypatch):
+    monkeypatch.setattr("raftq.workflows.runner.MAX_JOURNAL_BYTES", 500_000)
+
+    def refund(_) -> None:
+        log.append("refund")
+        if len(log) == 1:
+            raise raftq.Snooze("1h")
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.options(undo=refund).step(str, 1)
+        while request := await flow.receive(fill):
+            request.reply("x" * request.value)
+
+    handle = order.enqueue()
+    for number in range(30):
+        handle.send(fill, 60_000, id=str(number))
+    jobs.advance("2h")
+    assert log == ["refund", "refund"]
+    assert len(handle.update(fill, 60_000, id="0")) == 60_000
+    with pytest.raises(raftq.UpdateUnanswered, match="journal is full"):
+        handle.update(fill, 60_000, id="29")
