@@ -186,7 +186,7 @@ def has_invalid_job_filter(path: str, given: set[str]) -> bool:
     if path not in ("/v1/cancel", "/v1/requeue"):
         return path == "/v1/jobs" and given >= {"queue", "path"}
     if given & {"ids", "key"}:
-        has_filter = bool(given & {"path", "state", "err", "error", "cursor"})
+        has_filter = bool(given & {"path", "state", "group", "err", "error", "cursor"})
         return has_filter or ("key" in given and given & {"ids", "queue"} != {"queue"})
     return len(given & {"queue", "path"}) != 1 or "state" in given
 

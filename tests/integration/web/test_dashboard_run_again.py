@@ -10,7 +10,7 @@ def rerun(shop: Shop, insert: Insert):
     (task,) = shop.client.put_many([insert])
     shop.client.modify(changes=[task.change(queue=f"{insert.queue}/done/gc=0", delay="1h")])
     page = shop.open(f"task.html?id={task.id}")
-    page.get_by_role("button", name="Rerun").click()
+    page.get_by_role("button", name="Run again").click()
     return page.get_by_role("status").last
 
 

@@ -6,7 +6,7 @@ import { cancel, describe, isChanged, MAX_IDS, requeue, sentence } from './actio
 import { ApiError, isOutcomeUnknown, modify, read } from './api.js'
 import { isServed, workers } from './cluster.js'
 import { belongsTo } from './failures.js'
-import { baseQueue, resultQueue } from './model.js'
+import { baseQueue, hasEnded } from './model.js'
 import { field, openDialog } from './dialog.js'
 import { progress } from './progress.js'
 
@@ -35,7 +35,7 @@ async function collect(selections) {
       for await (const page of pagesOf(each)) {
         const found = each.error ? page.tasks.filter(belongsTo(each)) : page.tasks
         list.push(...found.map(({ id, version, queue, modified, kind }) => // errors are long
-          ({ id, version, queue, modified, isWorkflow: kind === 'workflow' && queue !== resultQueue(baseQueue(queue)) })))
+          ({ id, version, queue, modified, isWorkflow: kind === 'workflow' && !hasEnded({ queue }) })))
         scanned += page.tasks.length
         if (scanned >= PROGRESS_AFTER) toast ??= progress({ total: 1 })
         toast?.add(0, `Counting: ${exact(scanned)} tasks scanned`)

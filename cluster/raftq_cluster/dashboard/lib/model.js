@@ -11,6 +11,7 @@ export const isSchedules = (name) => name.endsWith(SCHEDULES)
 // The suffix after the base queue's name. A queue named just /err is its own base queue.
 const suffixOf = (name) => [RESULTS, DEAD_LETTER].find((suffix) => name.endsWith(suffix) && name !== suffix) ?? ''
 export const baseQueue = (name) => name.slice(0, name.length - suffixOf(name).length)
+export const hasEnded = ({ queue }) => queue === resultQueue(baseQueue(queue))
 
 export const emptyRow = (name) => ({
   name, waiting: 0, running: 0, scheduled: 0, retrying: 0, blocked: 0, suspended: 0, failed: 0,

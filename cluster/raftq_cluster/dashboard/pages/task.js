@@ -17,7 +17,7 @@ import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
-import { baseQueue, resultQueue } from '../lib/model.js'
+import { baseQueue, hasEnded } from '../lib/model.js'
 import { errorPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { recordsOrNone } from '../lib/history.js'
 import { sendSignal } from '../lib/signals.js'
@@ -131,7 +131,6 @@ function gone({ history }) {
     ${historySection(history, first.kind === 'inserted' ? first.at : 0)}`
 }
 
-const hasEnded = ({ queue }) => queue === resultQueue(baseQueue(queue))
 
 const SUMMARIES = {
   failed: (task) => {
@@ -298,7 +297,7 @@ class Task extends Page {
     const away = button('move', 'Move', { requires: `delete:${queue}` })
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
     const stop = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
-    const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
+    const rerun = button('rerun', 'Run again', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
     if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
     return {
       failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
