@@ -59,3 +59,12 @@ def test_new_value_of_a_dead_lettered_workflow_needs_change_on_its_origin(more):
     table.accepted(changing(table.started(), queue="/app/dead", err="boom"))
     rewrite = changing(table.task("flow"), value=b"1", force=True, **more)
     assert needs_change_on(QUEUE, table, rewrite, ("/app/dead", CHANGE))
+
+
+def test_delete_that_leaves_a_finished_task_for_its_dependents_needs_change():
+    table = WorkflowTable()
+    table.insert(JOBS, "job")
+    table.accepted(op.Insert(QUEUE, "next", options=op.InsertOptions(after=("job",))))
+    job = table.claim_one(JOBS)
+    table.accepted(op.Emit(job.id, job.claims, 0, [b"1"]))  # so the delete keeps the task
+    assert needs_change_on(JOBS, table, deleting(job))

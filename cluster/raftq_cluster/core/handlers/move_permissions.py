@@ -79,7 +79,9 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
-        if row is not None and is_by_holder and owes_outcome(row.optional):
+        # A task with a stream then stays as a finished one, whose result its dependents would read.
+        is_read = facts.has_logs(id_) and facts.has_dependents(id_)
+        if row is not None and is_by_holder and (is_read or owes_outcome(row.optional)):
             yield id_, CHANGE, row.queue
     # A requeue or a cancellation takes a dead letter's journal and value to the workers of its function or origin.
     inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
