@@ -97,6 +97,12 @@ def _report_failure(error: Exception) -> int:
     if isinstance(error, OSError):  # such as a full disk: not a bug in raftq
         where = error.filename or "the output could not be written"  # the likeliest cause
         click.echo(f"raftq: {where}: {error.strerror or error}", err=True)
+        try:
+            sys.stdout.flush()
+        except OSError:
+            from raftq.cli.output import discard_output
+
+            discard_output()  # otherwise Python's flush at exit fails too, with the exit code 120
         return error_messages.ERROR
     click.echo(f"raftq: {type(error).__name__}: {error}", err=True)
     click.echo(f"  next: set {DEBUG_VARIABLE}=1 to see where, and please report it", err=True)

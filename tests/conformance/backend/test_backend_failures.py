@@ -21,8 +21,8 @@ async def test_failures_query_counts_tasks_by_error(subject: Subject) -> None:
         await subject.do(modify(changes=[failed], claimant="w"))
         subject.pass_ms(1_000)
     now_ms = (await subject.ask(Failures((), 10)))[0].first
-    both = Failure("/q/err", "/q", "order … é", 2, now_ms, now_ms + 1_000, ("b", "a"))
-    full = Failure("/q/err", "/q", "full", 1, now_ms + 2_000, now_ms + 2_000, ("c",))
+    both = Failure("/q/err", "/q", "order … é", 2, now_ms, now_ms + 1_000, ("b", "a"), "order 8: é")
+    full = Failure("/q/err", "/q", "full", 1, now_ms + 2_000, now_ms + 2_000, ("c",), "full")
     assert await subject.ask(Failures((), 10)) == [both, full]
     assert await subject.ask(Failures(("/other", "/q"), 1)) == [both]
     assert await subject.ask(Failures(("/other",), 10)) == []

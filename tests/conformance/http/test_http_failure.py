@@ -52,7 +52,7 @@ async def test_failure_reports_shared_traits_and_prior_changes() -> None:
     first = told["failure"]["first"]
     assert told["failure"] | {"first": 0, "last": 0} == {
         "error": "Refused: order …", "queue": "/mail/err", "origin": "/mail", "tasks": 4,
-        "first": 0, "last": 0, "examples": ["t3", "t2", "t1", "t0"],
+        "first": 0, "last": 0, "examples": ["t3", "t2", "t1", "t0"], "example": "Refused: order 3",
     }  # fmt: skip
     assert (told["sampled"], told["others"]) == (4, 5)
     alike = {"tasks": 4, "of": 4, "others": 0, "others_of": 5}

@@ -14,6 +14,7 @@ from tests.support.processes.deployments import OF_THREE
 from raftq import App, AsyncClient, Insert, Job, JobFailed
 from raftq.jobs.scheduling.scheduler import ScheduleTask
 from raftq.wire.names import done_queue
+from raftq_cluster.service.jobs.actions import PAGE_TASKS
 
 JOBS = 60
 RUNNING = 3
@@ -167,7 +168,7 @@ async def test_requeue_applies_once_across_leader_kill(
             client._arun(lambda client: client.requeue(f"{shop.send.queue}/err")),
             restart_leader(cluster, lambda: bool(shop.done)),
         )
-        assert requeued == FAILED
+        assert FAILED - PAGE_TASKS <= requeued <= FAILED  # the kill can lose the reply for one page
         counts: dict[str, int] = {}
         while counts.keys() != {done_queue(shop.send.queue)}:
             found = await client._arun(lambda client: client.queues(shop.send.queue))

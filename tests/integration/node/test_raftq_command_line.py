@@ -303,7 +303,7 @@ def test_put_lines_inserts_all_despite_closed_stdout(node, tmp_path, queue, outp
     ids=["closed", "full"],
 )
 def test_cli_reports_unwritable_stdout(node, tmp_path, streams, code, said):
-    env = child_environment({"RAFTQ_URL": node.text_url})
+    env = child_environment({"RAFTQ_URL": node.text_url, "PYTHONUNBUFFERED": ""})
     ran = subprocess.run(
         ["bash", "-c", f"{shlex.quote(sys.executable)} -m raftq.cli put nowhere 1 {streams}"],
         env=env, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False,

@@ -216,7 +216,7 @@ def test_get_many_finds_results_beyond_those_that_it_waits_for(backend):
     assert next(ready)[0] == ids.pop()
     for id_ in ids:
         one.store_result(id_, 0, states.SUCCESS)
-    assert [id_ for id_, _ in ready] == ids
+    assert sorted((id_ for id_, _ in ready), key=int) == ids  # as in Celery, in any order
 
 
 def test_chord_sends_its_body_after_result_expires(backend, cluster, clock, bodies):
