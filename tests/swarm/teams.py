@@ -9,7 +9,7 @@ from itertools import starmap
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from raftq.wire.names import prefix_of
+from raftq.wire.names import prefix_of, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, key_of, owes_outcome
 from raftq_cluster.core.log_records import CANCEL, INBOX, JOURNAL, OUTCOME, SIGNAL
@@ -31,7 +31,7 @@ _WORKER_HEADER: Final = b'"#":{"progress":1},'
 
 
 def _function_of(queue: str) -> str:
-    return next((it for it in _FUNCTIONS if queue.startswith(it)), queue)
+    return next((it for it in _FUNCTIONS if queue.startswith(it)), work_queue_of(queue))
 
 
 class TeamDrawer:
