@@ -52,6 +52,8 @@ class Completion:
     """Why the task has failed."""
     waits_for: str = ""
     """What ends the release of a workflow, if not only its time; for the log."""
+    is_restart: bool = False
+    """Whether a workflow is released because it has called ``flow.restart``; for the log."""
     fallback: HandlerFunction | None = None
     """Is called with the task and the error if the commit is refused for any reason, and continues as the handler."""
 

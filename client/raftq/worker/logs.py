@@ -102,7 +102,9 @@ class TaskLog:
             self(logging.INFO, text, name, seconds=took_s)
             return
         change = next(part for part in completion.modification.changes if part.id == self.task.id)
-        if completion.kind == "released":
+        if completion.is_restart:
+            self(logging.INFO, "%s has restarted", name, seconds=took_s)
+        elif completion.kind == "released":
             self._log_release(name, change, took_s, completion.waits_for)
         else:
             self._log_failure(completion, name, change)

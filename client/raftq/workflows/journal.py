@@ -281,7 +281,7 @@ class Journal:
             trims=[Trim(task.id, "journal", self._end)] if is_restart else parts.trims,
         )
         fallback = HandlerFunction(partial(self._after_refusal, ending), is_async=True, arguments=2)
-        return replace(ending, modification=modification, fallback=fallback)
+        return replace(ending, modification=modification, fallback=fallback, is_restart=is_restart)
 
     async def _after_refusal(self, ending: Completion, _task: Task, error: Exception) -> Completion:
         if self._deferred is not None:

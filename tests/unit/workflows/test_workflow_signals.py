@@ -102,6 +102,20 @@ def test_worker_logs_what_a_workflow_waits_for_but_no_chores(app, jobs, caplog):
     assert "waiting for its children" not in caplog.text  # a map would repeat it for every wake-up
 
 
+def test_worker_logs_restart_of_workflow(app, jobs, caplog):
+    @app.workflow
+    def account(flow) -> None:
+        flow.receive("renew")
+        flow.restart()
+
+    caplog.set_level("INFO")
+    handle = account.enqueue()
+    handle.send("renew")
+    jobs.advance()
+    assert caplog.text.count(f"{handle.id} of /shop/account has restarted") == 1
+    assert "released after" not in caplog.text
+
+
 @pytest.mark.parametrize("delay", [None, "1h"])
 def test_receive_reads_early_signals_in_order_and_each_id_once(app, jobs, delay):
     @app.workflow
