@@ -38,7 +38,7 @@ from tests.soak.workers import APP_OF, Workers
 
 NODES: Final = 5
 PLACES: Final = ("n1", "n2", "n3", "n4", "n5", "s1")  # the last is for a node that joins
-NODE_FAULTS: Final = (*FAULT_GROUPS["partitions"], "half_open", "kill", "kill_minority", "pause",
+NODE_FAULTS: Final = (*FAULT_GROUPS["partitions"], "half_open", "delay", "kill", "kill_minority", "pause",
                       "rolling_restart", "transfer", "replace", "disk_full")  # fmt: skip
 _CYCLE_S: Final = 300.0  # in which the backlog grows and drains, and each fault comes about once
 _SNAPSHOT_BYTES: Final = 4 << 20
