@@ -20,7 +20,7 @@ TASKS: Final = 2_000
 
 def measure(tasks: int, system: str) -> dict[Quantity, float]:
     library = "raftq" if system in BUILDS else system
-    rates = measure_library(library, sys.executable, "celery_application.py", tasks, "always")
+    rates = measure_library(library, sys.executable, "celery_application.py", tasks)
     return {Quantity(f"Celery, {name}", "tasks/s"): rate for name, rate in rates.items()}
 
 

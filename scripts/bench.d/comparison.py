@@ -81,10 +81,10 @@ def python_with(name: str, packages: Sequence[str]) -> str:
 
 
 @contextmanager
-def _redis(folder: Path, appendfsync: str) -> Iterator[str]:
-    """Run a Redis with an append-only file, and return its URL."""
+def _redis(folder: Path) -> Iterator[str]:
+    """Run a Redis that syncs before each response, as raftq does, and return its URL."""
     (port,) = free_ports(1)
-    options = f"--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync {appendfsync} --save"
+    options = f"--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync always --save"
     server = subprocess.Popen(
         ["redis-server", *options.split(), "", "--dir", folder], stdout=subprocess.DEVNULL
     )
@@ -99,9 +99,7 @@ def _redis(folder: Path, appendfsync: str) -> Iterator[str]:
         server.wait()
 
 
-def measure_library(
-    library: str, python: str, program: str, size: int, appendfsync: str
-) -> dict[str, Any]:
+def measure_library(library: str, python: str, program: str, size: int) -> dict[str, Any]:
     """Run a program of this directory with a server that has seen no job before, and return the JSON that it prints.
 
     The server is one raftq node, or Redis. The variables ``LIBRARY`` and ``URL`` tell the program what to use.
@@ -111,7 +109,7 @@ def measure_library(
         if library.startswith("raftq"):
             url = stack.enter_context(LocalCluster(folder / "data", 1)).text_url()
         else:
-            url = stack.enter_context(_redis(folder, appendfsync))
+            url = stack.enter_context(_redis(folder))
         path = os.pathsep.join([str(HERE), os.environ["PYTHONPATH"]])
         done = subprocess.run(
             [python, str(HERE / program), str(size)],

@@ -34,7 +34,7 @@ def measure(scale: float, system: str) -> dict[Quantity, float]:
     library = "raftq" if system in BUILDS else system.split(maxsplit=1)[0]
     python = sys.executable if system in BUILDS else python_with("fast-peers", PACKAGES)
     batches = max(1, round(BATCHES * scale))
-    measured = measure_library(library, python, "fast_queue_worker.py", batches, "always")
+    measured = measure_library(library, python, "fast_queue_worker.py", batches)
     return {quantity: measured[key] for key, quantity in QUANTITIES.items()}
 
 

@@ -2,9 +2,9 @@
 
 usage: job_libraries.py [--rounds N] [--scale X]
 
-Each library uses its own worker with two processes. raftq has one node, which syncs before each response. The others
-have one Redis, which syncs once a second, as most people run it. They are installed in a separate environment on the
-first run. Without the program ``redis-server``, only raftq is measured.
+Each library uses its own worker with two processes. raftq has one node, and the others have one Redis. Both servers
+sync before each response. The libraries are installed in a separate environment on the first run. Without the
+program ``redis-server``, only raftq is measured.
 """
 
 import argparse
@@ -30,9 +30,7 @@ def measure(scale: float, system: str) -> dict[Quantity, float]:
     """Measure once. raftq is compared with ``def`` jobs, which are its slower ones."""
     python = sys.executable if system in BUILDS else python_with("job-peers", PACKAGES)
     jobs = round(JOBS.get(system, RAFTQ_JOBS) * scale)
-    run = partial(
-        measure_library, python=python, program="job_worker.py", size=jobs, appendfsync="everysec"
-    )
+    run = partial(measure_library, python=python, program="job_worker.py", size=jobs)
     measured = run("raftq, def" if system in BUILDS else system.split(maxsplit=1)[0])
     figures = {RATE: measured["jobs_a_second"]}
     if measured["enqueue_ms"] is not None:

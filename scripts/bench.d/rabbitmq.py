@@ -4,8 +4,6 @@ usage: rabbitmq.py [--rounds N] [--scale X]
 
 - **Pickup latency** of a new task on an idle cluster. The worker asks the same node as the
   producer, or another one.
-- **Cycle latency:** a task is inserted, acknowledged, delivered to the waiting worker and completed, sequentially.
-  RabbitMQ does not respond to a completion, so its next cycle begins earlier.
 - **Throughput.** Each worker has a connection of its own. It deletes a task and takes the next one in the same write.
   For each task that is done, a new one is inserted, so 2,000 always wait.
 
@@ -55,12 +53,8 @@ COMMAND: Final = shutil.which("rabbitmq-server")
 PROGRAMS: Final = Path(COMMAND or "").resolve().parent
 PAUSE_S: Final = 0.002  # between two tasks that are handed over: then the worker waits again
 
-# whether the worker asks the producer's node, and whether the whole cycle is measured
-WAITS: Final = {
-    "pickup latency, same node": (True, False),
-    "pickup latency, another node": (False, False),
-    "cycle latency": (True, True),
-}
+# whether the worker asks the producer's node
+WAITS: Final = {"pickup latency, same node": True, "pickup latency, another node": False}
 # workers, and how many tasks each holds, which RabbitMQ calls its prefetch
 CASES: Final = ((8, 1), (8, 32), (64, 1))
 _numbers = count()
@@ -315,18 +309,16 @@ async def rate_of(system: System, workers: int, in_hand: int, seconds: float) ->
     return rate
 
 
-async def wait_ms(system: System, seconds: float, is_near: bool, is_whole: bool) -> float:
-    """Measure how long a waiting worker waits for a new task, or how long a whole cycle takes: the median."""
+async def wait_ms(system: System, seconds: float, is_near: bool) -> float:
+    """Measure how long a waiting worker waits for a new task: the median."""
     pair = await system.pair(is_near=is_near)
     took_s = []
     end_s = time.perf_counter() + WARM_UP_S + seconds
     while (began_s := time.perf_counter()) < end_s:
         await pair.hand_over()
-        has_s = time.perf_counter()
+        took_s.append(time.perf_counter() - began_s)
         await pair.finish()
-        took_s.append((time.perf_counter() if is_whole else has_s) - began_s)
-        if not is_whole:
-            await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(PAUSE_S)
     pair.close()
     return 1e3 * statistics.median(took_s[len(took_s) // 4 :])
 
@@ -412,8 +404,10 @@ def measure(seconds: float, name: str) -> dict[Quantity, float]:
             system = Raftq(stack.enter_context(LocalCluster(folder)))
         else:
             system = RabbitMq(stack.enter_context(rabbitmq(folder)))
-        for what, how in WAITS.items():
-            figures[Quantity(f"3 nodes, {what}", "ms")] = uvloop.run(wait_ms(system, seconds, *how))
+        for what, is_near in WAITS.items():
+            figures[Quantity(f"3 nodes, {what}", "ms")] = uvloop.run(
+                wait_ms(system, seconds, is_near)
+            )
         for workers, in_hand in CASES:
             quantity = Quantity(f"3 nodes, {workers} workers that hold {in_hand}", "tasks/s")
             figures[quantity] = uvloop.run(rate_of(system, workers, in_hand, seconds))
