@@ -1,5 +1,6 @@
 """Print the result of subcommands that change tasks: the changed tasks, and one line that says how many there are."""
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 from raftq.cli.columns import TASKS_WITHOUT_VALUES
@@ -18,6 +19,7 @@ def report_rows(invocation: "Invocation", client: Any, tasks: list[Any], action:
     now_ms = client.time() if printer.is_table and tasks else 0
     try:
         printer.rows(TASKS_WITHOUT_VALUES, tasks, now_ms=now_ms, footer=False)
+        sys.stdout.flush()  # or else the exit code would depend on the size of the buffer
     except BrokenPipeError:
         discard_output()
     report_count(invocation, len(tasks), action)
