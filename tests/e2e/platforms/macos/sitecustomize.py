@@ -56,6 +56,8 @@ if sys.platform == "linux":
     for module, names in LINUX_ONLY.items():
         for name in names.split():
             vars(module).pop(name, None)
+    if sys.version_info >= (3, 13):
+        os.process_cpu_count = os.cpu_count  # on Linux, it calls sched_getaffinity
     fcntl.F_FULLFSYNC, fcntl.fcntl = 51, with_full_fsync
     ctypes.CDLL.__getitem__ = symbol
     socket.socket.bind = bind
