@@ -41,10 +41,10 @@ def words(line: str) -> list[str]:
 def read(command: click.Command, name: str, args: list[str], parent: click.Context | None) -> None:
     """Read a command line as click does before it runs the command."""
     context = command.make_context(name, args, parent)
-    if isinstance(command, click.Group) and context._protected_args:
-        name, child, rest = command.resolve_command(
-            context, [*context._protected_args, *context.args]
-        )
+    # The attribute has had its underscore since click 8.2.
+    (subcommand,) = [it for key, it in vars(context).items() if key.endswith("protected_args")]
+    if isinstance(command, click.Group) and subcommand:
+        name, child, rest = command.resolve_command(context, [*subcommand, *context.args])
         assert child is not None
         read(child, name or "", rest, context)
 
