@@ -85,7 +85,10 @@ async def test_broker_returns_result_and_stores_readable_task(client):
     async with working(make_broker()) as one:
         sent = await one.find_task("double").kiq(21)
         assert (await sent.wait_result(check_interval=0.01)).return_value == 42
-        assert await client.wait_empty("/taskiq", timeout=20)
+        # The acknowledgement follows the result. ``wait_empty`` would sleep forever on the manual clock.
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while await client.tasks("/taskiq"):
+                await asyncio.sleep(0)
         await one.find_task("double").kicker().with_labels(delay=60, priority=3).kiq(1)
         (later,) = await client.tasks("/taskiq")
         assert (later.value["task_name"], later.value["args"], later.priority) == ("double", [1], 3)
