@@ -271,7 +271,7 @@ def run_without_reader(node, folder, *arguments, stdin=""):
     os.close(reader)
     ran = subprocess.run(
         [sys.executable, "-m", "raftq.cli", *arguments],
-        env=child_environment({"RAFTQ_URL": node.text_url}), cwd=folder, input=stdin,
+        env=child_environment({"RAFTQ_URL": node.text_url, "PYTHONUNBUFFERED": ""}), cwd=folder, input=stdin,
         stdout=writer, stderr=subprocess.PIPE, text=True, timeout=60, check=False,
     )  # fmt: skip
     os.close(writer)
@@ -292,6 +292,12 @@ def test_put_lines_inserts_all_despite_closed_stdout(node, tmp_path, queue, outp
     assert ran == (0, "500 tasks put\n1 task put\n")
     with raftq.Client(node.text_url) as client:
         assert client.queues(exact=queue)[0].tasks == 501
+
+
+@pytest.mark.parametrize("output", ["jsonl", "table", "csv"])
+def test_put_succeeds_despite_closed_stdout_if_output_fits_buffer(node, tmp_path, queue, output):
+    ran = run_without_reader(node, tmp_path, "put", queue, "1", "-o", output)
+    assert ran == (0, "1 task put\n")
 
 
 @pytest.mark.parametrize(
