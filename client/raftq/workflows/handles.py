@@ -112,7 +112,8 @@ class WorkflowHandle(Job[R_co]):
         Raises:
             UpdateRejected: the body has called ``reject``.
             SignalDropped: the body will never receive this value: the workflow has ended, had already failed or does
-                not exist, or the id was used with another value.
+                not exist, or the id was used with another value. But a later fork gets the unread updates, so send it
+                again only with the same ``id``.
             UpdateUnanswered: the body has received it, but has ended, failed or restarted without an answer, or has
                 discarded the request. Or the reply is no longer kept, or belongs to another token.
             SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
