@@ -15,6 +15,7 @@ from raftq.cli.documents import (
     Document,
     doc_document,
     document_of,
+    function_counts_document,
     job_counts_document,
     job_document,
     schedule_document,
@@ -342,6 +343,10 @@ JOB_COUNTS: Final = TableLayout(
         ),
     ),
     document=job_counts_document,
+)
+# Without the state of the queue, because an adapter's function can be in several.
+FUNCTION_COUNTS: Final = JOB_COUNTS._replace(
+    columns=JOB_COUNTS.columns[:-1], document=function_counts_document
 )
 SCHEDULES: Final = TableLayout(
     noun="schedule",

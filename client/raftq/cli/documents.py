@@ -84,15 +84,21 @@ def _base64(value: bytes) -> str:
     return b64encode(value).decode()
 
 
-def job_document(task: "Task") -> Document:
-    """Describe a job, with its function, its named arguments and its progress."""
-    from raftq.wire.job_header import read_header
+def function_of(task: "Task") -> str:
+    """Return the name of a job's function: the one that an adapter has recorded, or else its queue."""
     from raftq.wire.jobs import FUNCTION_HEADER
     from raftq.wire.names import work_queue_of
 
+    return task.headers.get(FUNCTION_HEADER) or work_queue_of(task.queue)
+
+
+def job_document(task: "Task") -> Document:
+    """Describe a job, with its function, its named arguments and its progress."""
+    from raftq.wire.job_header import read_header
+
     return {
         "id": task.id,
-        "function": task.headers.get(FUNCTION_HEADER) or work_queue_of(task.queue),
+        "function": function_of(task),
         "arguments": _arguments_of(task),
         "attempt": task.attempt,
         "progress": read_header(task.value).progress,
@@ -131,11 +137,14 @@ def schedule_document(task: "Task") -> Document:
     }
 
 
-def job_counts_document(counts: "JobCounts") -> Document:
+def function_counts_document(counts: "JobCounts") -> Document:
     """Describe how many jobs of a function are in each state."""
-    return _fields(counts, _JOB_COUNT_FIELDS) | {
-        "paused": bool(counts.queue and counts.queue.paused)
-    }
+    return _fields(counts, _JOB_COUNT_FIELDS)
+
+
+def job_counts_document(counts: "JobCounts") -> Document:
+    """Describe how many jobs of a queue are in each state, and whether it is paused."""
+    return function_counts_document(counts) | {"paused": bool(counts.queue and counts.queue.paused)}
 
 
 def about_shard(reply: "ClusterReply | VerifyReply", message: str) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
-from raftq import App, Client, Job
+from raftq import App, Client, Insert, Job
 from raftq.testing import ManualClock, MemoryQueue
 
 
@@ -259,3 +259,26 @@ def test_requeue_and_fail_refuse_blocked_job(queue, jobs, words):
     ran = run(queue, words[0], jobs["blocked"].id, *words[1:])
     assert "is waiting for other tasks" in ran.err
     assert jobs["blocked"].status().state == "blocked"
+
+
+def test_jobs_by_function_splits_shared_queues(queue, client):
+    for name, function in [("a", "index"), ("a", "index"), ("a", "mail"), ("b", "mail")]:
+        client.modify(inserts=[Insert(f"/django/{name}", name, headers={"function": function})])
+    client.dead_letter(client.claim("/django/b")[0], "refused")
+
+    def counts(*filters: str) -> list[tuple[str, int, int]]:
+        lines = run(queue, "jobs", "/django", "--by-function", *filters).out.splitlines()
+        return [(row["name"], row["waiting"], row["failed"]) for row in map(json.loads, lines)]
+
+    assert counts() == [("index", 2, 0), ("mail", 1, 1)]
+    assert counts("--err", "refused") == counts("--text", "b") == [("mail", 0, 1)]
+
+
+@pytest.mark.usefixtures("jobs")
+def test_jobs_by_function_agrees_with_counts_of_node(queue):
+    scanned, counted = (
+        list(map(json.loads, run(queue, "jobs", *options).out.splitlines()))
+        for options in (["--by-function"], [])
+    )
+    assert len(counted) == 2
+    assert [row | {"paused": False} for row in scanned] == counted

@@ -2,6 +2,7 @@
 
 import heapq
 import shlex
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         "raftq jobs /shop --state failed",
         "raftq jobs /shop/send_mail --err 'Connection refused' --limit 10",
         "raftq jobs /shop --text ada@example.org",
+        "raftq jobs /django --by-function",
     ),
 )
 @click.argument("path", default="")
@@ -52,6 +54,12 @@ if TYPE_CHECKING:
     help="Only jobs with this text in their arguments; in any state, unless you name one.",
 )
 @click.option(
+    "--by-function",
+    is_flag=True,
+    help="Count the matching jobs of each function, even if functions share a queue, as in Django, Celery and Taskiq."
+    " This reads all those jobs, so the counts are approximate while they change.",
+)
+@click.option(
     "--limit",
     type=click.IntRange(1),
     default=100,
@@ -61,7 +69,9 @@ if TYPE_CHECKING:
 @table_options
 @connection_options
 @click.pass_obj
-def command(invocation: Invocation, /, path: str, limit: int, **filters: Any) -> None:
+def command(
+    invocation: Invocation, /, path: str, limit: int, *, by_function: bool, **filters: Any
+) -> None:
     """Show how many jobs of each function are in each state, or list the jobs that match a filter.
 
     PATH is the path of an app or of a function. For the counts, any queue name prefix works. A function without jobs is
@@ -71,7 +81,9 @@ def command(invocation: Invocation, /, path: str, limit: int, **filters: Any) ->
     if "err" in filters and "text" not in filters:
         filters = {"state": "failed"} | filters
     with invocation.client() as client:
-        if filters:
+        if by_function:
+            _count_by_function(invocation, client, path, filters)
+        elif filters:
             _list_jobs(invocation, client, path, filters, limit)
         else:
             _print_counts(invocation, client, path)
@@ -119,6 +131,27 @@ def _report_retrying(
         options = [word for name, value in filters.items() for word in (f"--{name}", value)]
         hint = shlex.join(filter(None, ["raftq", "jobs", path, *options]))
         invocation.say(f"{subject} failed and will be retried: {hint}")
+
+
+def _count_by_function(
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, str]
+) -> None:
+    """Print a row for each function that has matching jobs. They are counted here, because nodes count by queue."""
+    from msgspec import convert
+
+    from raftq.cli.columns import FUNCTION_COUNTS
+    from raftq.cli.documents import function_of
+    from raftq.wire.jobs import JobCounts
+
+    states = defaultdict[str, Counter[str]](Counter)
+    for job in _matching(client, path, omit_values=False, **filters):  # headers come with values
+        states[function_of(job)][
+            "ended" if job.state in ("finished", "cancelled") else job.state
+        ] += 1
+    if path and not states:
+        warn_if_unknown_path(invocation, client, path)
+    rows = [convert({"name": name, **states[name]}, JobCounts) for name in sorted(states)]
+    invocation.printer.rows(FUNCTION_COUNTS, rows)
 
 
 def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
