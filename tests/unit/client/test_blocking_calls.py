@@ -242,10 +242,12 @@ async def ask(node: ScriptedNode, quiet_s: float, pong_s: float, timeout_s: floa
     def run() -> bytes:
         host, _, port = node.url.removeprefix("raftq://").partition(":")
         with socket.create_connection((host, int(port))) as connected:
-            connections = BlockingConnections("n1", connected, "", quiet_s, pong_s)
+            connections = BlockingConnections("n1", connected, "", TIMEOUT_S, TIMEOUT_S)
         try:
-            # Not within a short timeout.
-            connections._slots[-1] = connections._connect(TIMEOUT_S)
+            # The short timeouts apply only after the handshake, which a busy machine delays.
+            connection = connections._slots[-1] = connections._connect(TIMEOUT_S)
+            assert connection is not None
+            connection._quiet_s, connection._pong_s = quiet_s, pong_s
             reply = connections.request("time", b"{}", timeout_s)
             assert reply is not None
             return reply.body
