@@ -50,8 +50,8 @@ class FailedAttempts:
         self._best_error: RaftqError | None = None  # the most informative one so far
         self._other_cluster_note = ""  # why the call was not sent to another cluster, or ""
 
-    def add_earlier_call(self, node: Node) -> None:
-        """Record that the caller reuses the key of an earlier call, which ``node`` may have applied."""
+    def add_earlier_call(self, node: Node | None) -> None:
+        """Record that an earlier call with this key may have been applied. Retries stay in the cluster of ``node``."""
         self.first_node = node
         self._maybe_applied = True
 

@@ -176,7 +176,8 @@ class Failover:
         if first_node is None or remembered_until <= began_at:
             return None
         failures = FailedAttempts(document, began_at)
-        failures.add_earlier_call(first_node)
+        # A claim does no harm in another cluster, and a worker must go on if its cluster was replaced.
+        failures.add_earlier_call(None if isinstance(document, ClaimRequest) else first_node)
         return failures
 
     def _final_error(self, failures: FailedAttempts, error: RaftqError) -> RaftqError:

@@ -4,7 +4,7 @@ A timeout says nothing about the lease, because the cluster extends leases after
 that is done, and repeat it. If the lease is lost, the next renewal says so, and the worker cancels the caller.
 
 ``leases`` and ``commits`` follow the same rule in loops of their own, because they also split batches and handle a full
-store.
+store. ``claims`` applies it to the request that gets the lease.
 """
 
 import logging

@@ -30,6 +30,7 @@ from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_s
 from raftq.worker.blocked_loop import FallbackRenewer
 from raftq.worker.child_processes import ChildProcesses
+from raftq.worker.claims import Claims
 from raftq.worker.commits import Committer
 from raftq.worker.completions import Replacement
 from raftq.worker.contexts import TaskContexts
@@ -394,6 +395,7 @@ class Worker:
         self.state = "running"
         start_hook = self._on_start
         isolation = self._isolation = Isolation(self._slots, services)
+        claims = Claims(services.client, self._lease_s, WAIT_S)
         while True:
             capacity = self._slots.capacity()
             if self._max_tasks:
@@ -408,9 +410,7 @@ class Worker:
                 if start_hook is not None:
                     await start_hook(services.client)
                     start_hook = None
-                tasks = await services.client.claim(
-                    *self.queues, lease=self._lease_s, wait=WAIT_S, limit=capacity
-                )
+                tasks = await claims.claim(self.queues, capacity)
             except RaftqError as error:
                 self._on_claim_error(error)
                 if self._is_fatal(error):

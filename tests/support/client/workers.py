@@ -3,9 +3,11 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from itertools import chain
 from typing import Any, Final
 
-from raftq import Modification, Task, Worker
+from raftq import AsyncClient, ConnectionLost, Modification, OutcomeUnknown, Task, Worker
+from raftq.testing import MemoryQueue
 
 WAIT_TIMEOUT_S: Final = 60.0  # a loaded machine gets there well within it
 
@@ -30,6 +32,14 @@ async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
     finally:
         running.cancel()
         await asyncio.wait({running})
+
+
+def lose_claim_in_outage(queue: MemoryQueue[Any], client: AsyncClient) -> None:
+    """Apply the client's next claim, lose its response, and fail the one after it."""
+    keys = chain(["lost"], iter(client._calls.new_key, None))
+    client._calls.new_key = lambda: next(keys)
+    queue.fail_next("claim", OutcomeUnknown(idempotency_key="lost"), after_applying=True)
+    queue.fail_next("claim", ConnectionLost("n1: refused"))
 
 
 def crash(worker: Worker) -> None:

@@ -15,11 +15,13 @@ import pytest
 from celery import Celery
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import DecodeError, OperationalError
+from tests.support.client.workers import lose_claim_in_outage
 
 import raftq
 from raftq.adapters.celery import bindings, layout, transport
+from raftq.adapters.celery.feed import Feed, Source
 from raftq.adapters.celery.messages import check_celery_task, is_expired
-from raftq.testing import MemoryQueue
+from raftq.testing import ManualClock, MemoryQueue
 
 WAIT_S = 30
 
@@ -188,6 +190,19 @@ def test_publish_does_not_resend_on_unknown_outcome(connection, cluster, client)
     with pytest.raises(raftq.OutcomeUnknown):
         connection.Producer().publish("hello", routing_key="jobs", retry=True)
     assert len(client.peek("/celery/jobs")) == 1
+
+
+@pytest.mark.asyncio
+async def test_feed_gets_message_of_claim_whose_response_an_outage_has_lost():
+    cluster = MemoryQueue(clock=ManualClock())
+    async with cluster.async_client() as client:
+        await client.put("/celery/jobs", {"body": "hello", "properties": {"delivery_info": {}}})
+        lose_claim_in_outage(cluster, client)
+        feed = Feed(client, 3_600, on_arrival=lambda: None)
+        feed.consume(["/celery/jobs"], Source("jobs", no_ack=False, is_transient=False))
+        await cluster.clock.advance(10_000)
+        await feed.close()
+    assert [message["body"] for _, message in feed.inbox] == ["hello"]
 
 
 def test_publish_stores_text_readably_and_bytes_verbatim(connection, client):

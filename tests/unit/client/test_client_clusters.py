@@ -15,7 +15,7 @@ from tests.support.client.scripted_node import (
 
 import raftq
 from raftq.errors import ConnectionLost
-from raftq.model.tasks import Modified
+from raftq.model.tasks import ClaimedTasks, Modified
 from raftq.transport import cluster_ids
 from raftq.transport import failover as failover_module
 from raftq.transport.backoff import Backoff
@@ -97,6 +97,15 @@ async def test_failover_pins_caller_retry_to_cluster_by_key():
         await modify(client, timeout_s=0.0)
     await modify(client)
     assert (first.verbs.count("modify"), second.verbs) == (3, ["cluster"])
+
+
+@pytest.mark.asyncio
+async def test_failover_lets_caller_retry_claim_in_cluster_that_replaces_the_first():
+    client = failover(NodeOf("a", LOST, ConnectionLost("refused")), NodeOf("b", b'{"tasks":[]}'))
+    claim = ClaimRequest(queues=["q"], idempotency_key="k")
+    with pytest.raises(raftq.OutcomeUnknown):
+        await client.call("claim", claim, ClaimedTasks, timeout_s=30.0)
+    assert (await client.call("claim", claim, ClaimedTasks, timeout_s=30.0)).reply.tasks == []
 
 
 @pytest.mark.asyncio

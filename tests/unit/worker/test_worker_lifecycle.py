@@ -5,7 +5,7 @@ import contextlib
 import threading
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, Held, lose_claim_in_outage, serving, until
 
 import raftq
 from raftq import Context, FatalWorkerError, Insert, MisuseError, Task, Worker
@@ -89,6 +89,21 @@ async def test_worker_reports_failed_claims_and_retries_forever(client, other, c
         await clock.advance(600_000)
         assert (worker.state, worker._last_error) == ("running", None)
         assert (worker.stats.failed_claims, worker.stats.done) == (100, 1)
+
+
+@pytest.mark.asyncio
+async def test_worker_gets_task_of_claim_whose_response_an_outage_has_lost(
+    client, other, clock, queue
+):
+    await other.put("q")
+    lose_claim_in_outage(queue, client)
+    worker = Worker(client, "q", handler=nothing, lease="1h")
+    async with serving(worker):
+        await clock.advance(10_000)
+        assert (worker.stats.failed_claims, worker.stats.done) == (2, 1)
+        await other.put("q")
+        await clock.advance(0)
+        assert worker.stats.done == 2
 
 
 @pytest.mark.parametrize(

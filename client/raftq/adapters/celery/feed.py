@@ -17,6 +17,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError
 from raftq.model.tasks import Task
 from raftq.transport.backoff import Backoff
+from raftq.worker.claims import Claims
 
 WAIT_S: Final = 20  # how long one claim waits for tasks
 MAX_CLAIM: Final = 100  # the most tasks that one claim asks for
@@ -47,6 +48,7 @@ class Feed:
         self._client = client
         self._lease_s = lease_s
         self._on_arrival = on_arrival
+        self._claims = Claims(client, lease_s, WAIT_S)
         self._deliveries = Deliveries(client, lease_s)
         self._unacked = set[str]()  # tags of deliveries that count toward the prefetch limit
         self._finished: list[str] = []  # tags whose acknowledgements linger
@@ -203,8 +205,7 @@ class Feed:
 
     async def _claim(self, queues: list[str], limit: int) -> list[Task]:
         """Wait for tasks. Return an empty list if the wait times out or ``_changed`` is set first."""
-        claim = self._client.claim(*queues, limit=limit, lease=self._lease_s, wait=WAIT_S)
-        claiming = asyncio.ensure_future(claim)
+        claiming = asyncio.ensure_future(self._claims.claim(queues, limit))
         changed = asyncio.ensure_future(self._changed.wait())
         try:
             await asyncio.wait({claiming, changed}, return_when=asyncio.FIRST_COMPLETED)

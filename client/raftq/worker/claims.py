@@ -1,0 +1,55 @@
+"""Send the claims of a worker, and retry one whose outcome is unknown.
+
+If an outage begins between a claim's commit and its response, and outlasts the client's timeout, the worker holds tasks
+that it has never seen. Only the same claim with the same idempotency key returns them. Otherwise they would wait for
+their lease to expire, which counts as a crash of the worker and dead-letters an at-most-once job that has not run.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import OutcomeUnknown, RaftqError
+from raftq.model.tasks import Task
+
+# Short, because the caller may want other queues by now. Not 0: only a claim that waits is withdrawn when cancelled.
+RETRY_WAIT_S: Final = 0.1
+
+
+class _Claim(NamedTuple):
+    queues: Sequence[str]
+    limit: int
+    key: str = ""  # set after an unknown outcome
+
+
+class Claims:
+    """The consecutive claims of one loop, which wait up to ``wait_s`` for tasks."""
+
+    def __init__(self, client: AsyncClient, lease_s: float, wait_s: float) -> None:
+        self._client = client
+        self._lease_s = lease_s
+        self._wait_s = wait_s
+        self._unresolved: _Claim | None = None
+
+    async def claim(self, queues: Sequence[str], limit: int) -> list[Task]:
+        """Claim up to ``limit`` tasks. If the last claim's outcome is unknown, retry that one instead.
+
+        Raises:
+            RaftqError: the claim has failed. The caller backs off before it calls again.
+        """
+        claim, self._unresolved = self._unresolved or _Claim(queues, limit), None
+        try:
+            return await self._client.claim(
+                *claim.queues,
+                lease=self._lease_s,
+                wait=RETRY_WAIT_S if claim.key else self._wait_s,
+                limit=claim.limit,
+                idempotency_key=claim.key,
+            )
+        except OutcomeUnknown as error:
+            self._unresolved = claim._replace(key=error.idempotency_key)
+            raise
+        except RaftqError as error:
+            if claim.key and error.retryable:
+                self._unresolved = claim
+            raise
