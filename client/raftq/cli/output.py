@@ -218,7 +218,7 @@ def _write_csv(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_
 
 def _write_ids(_printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
     for row in rows:
-        click.echo(str(getattr(row, layout.key)))
+        click.echo(printable(str(getattr(row, layout.key))))
 
 
 def _cell(value: Any) -> str:

@@ -282,3 +282,8 @@ def test_jobs_by_function_agrees_with_counts_of_node(queue):
     )
     assert len(counted) == 2
     assert [row | {"paused": False} for row in scanned] == counted
+
+
+def test_jobs_by_function_prints_each_name_on_one_line(queue, client):
+    client.modify(inserts=[Insert("/django/a", headers={"function": "a\nb"})])
+    assert run(queue, "jobs", "--by-function", "-o", "id").out.count("\n") == 1

@@ -74,8 +74,8 @@ def command(
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs that match a filter.
 
-    PATH is the path of an app or of a function. For the counts, any queue name prefix works. A function without jobs is
-    shown while a worker serves its queue.
+    PATH is the path of an app or of a function. Without filters and --by-function, any queue name prefix works, and a
+    function without jobs is shown while a worker serves its queue.
     """
     filters = {name: filters[name] for name in ("state", "group", "err", "text") if filters[name]}
     if "err" in filters and "text" not in filters:
