@@ -34,10 +34,14 @@ class Claims:
     async def claim(self, queues: Sequence[str], limit: int) -> list[Task]:
         """Claim up to ``limit`` tasks. If the last claim's outcome is unknown, retry that one instead.
 
+        The retry is abandoned if this call is cancelled, or if the caller has dropped one of its queues.
+
         Raises:
             RaftqError: the claim has failed. The caller backs off before it calls again.
         """
-        claim, self._unresolved = self._unresolved or _Claim(queues, limit), None
+        claim, self._unresolved = self._unresolved, None
+        if claim is None or not set(claim.queues) <= set(queues):
+            claim = _Claim(queues, limit)
         try:
             return await self._client.claim(
                 *claim.queues,
@@ -48,8 +52,11 @@ class Claims:
             )
         except OutcomeUnknown as error:
             self._unresolved = claim._replace(key=error.idempotency_key)
+            # The caller must see why the cluster refuses the retries, such as for a missing permission.
+            if isinstance(refusal := error.__cause__, RaftqError) and not refusal.retryable:
+                raise refusal from None
             raise
         except RaftqError as error:
-            if claim.key and error.retryable:
+            if claim.key and not error._definitive:
                 self._unresolved = claim
             raise
