@@ -58,6 +58,9 @@ class Interrupted(Cut):
 
 
 async def exported(cluster: RaftCluster, node_id: str) -> str:
+    await (
+        cluster.until_ready()
+    )  # an import needs only a majority, so this node may not know the leader yet
     return Cut([list(some) async for some in cluster.backends[node_id].export()]).said
 
 
