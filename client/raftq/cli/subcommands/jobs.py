@@ -145,9 +145,8 @@ def _count_by_function(
 
     states = defaultdict[str, Counter[str]](Counter)
     for job in _matching(client, path, omit_values=False, **filters):  # headers come with values
-        states[function_of(job)][
-            "ended" if job.state in ("finished", "cancelled") else job.state
-        ] += 1
+        column = "ended" if job.state in ("finished", "cancelled") else job.state
+        states[function_of(job)][column] += 1
     if path and not states:
         warn_if_unknown_path(invocation, client, path)
     rows = [convert({"name": name, **states[name]}, JobCounts) for name in sorted(states)]
