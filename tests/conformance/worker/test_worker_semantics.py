@@ -1,4 +1,4 @@
-"""EntroQ's worker guarantees (cases 53 to 59 of its suite), over every transport."""
+"""The guarantees of a worker, over every transport. They include cases 53 to 59 of EntroQ's suite."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -15,11 +15,13 @@ from raftq import (
     FatalWorkerError,
     Insert,
     Modification,
+    OutcomeUnknown,
     Reject,
     RetryError,
     Task,
     Worker,
 )
+from raftq.worker.claims import Claims
 
 
 @pytest_asyncio.fixture(params=DEPLOYMENTS)
@@ -291,3 +293,25 @@ async def test_doc_conflict_calls_on_dependency(client, cluster, other):
         ("doc_delete", "same", "version")
     ]
     assert await other.docs("/ns") == []
+
+
+@pytest.mark.asyncio
+async def test_claim_after_lost_response_returns_its_tasks(client, cluster, other, monkeypatch):
+    lost = await other.put("q")
+    request = client._calls.request
+
+    async def lose_response(verb, document, *args, **options):
+        await request(verb, document, *args, **options)
+        raise OutcomeUnknown(idempotency_key=document.idempotency_key)
+
+    claims = Claims(client, lease_s=3_600, wait_s=30)
+    with monkeypatch.context() as outage:
+        outage.setattr(client._calls, "request", lose_response)
+        with pytest.raises(OutcomeUnknown):
+            await claims.claim(["q"], 2)
+    await cluster.pass_time(90_000)
+    later = await other.put("q")
+
+    for expected in (lost, later):
+        (task,) = await claims.claim(["q"], 2)
+        assert (task.id, task.claims) == (expected.id, 1)
