@@ -178,7 +178,7 @@ def workers_wait_and_leave() -> str:
         def meet(number: int) -> None:
             name, node = f"w{number}", nodes[number % 3]
             key = name if number % 5 else ""
-            claim = Claim(CLAIM, op.Header(key, b""), name, (f"/{name}",), 60_000, 1, False)
+            claim = Claim(CLAIM, op.RequestHeader(key, b""), name, (f"/{name}",), 60_000, 1, False)
             delay_ms = 20 if number % 4 == 0 else 0
             insert = wire.Insert(queue=f"/{name}", id=name, delay_ms=delay_ms)
 
@@ -225,7 +225,7 @@ def workers_ask_again_while_their_task_comes() -> str:
 
         def meet(number: int) -> None:
             name = f"w{number}"
-            claim = Claim(CLAIM, op.Header(name, b""), name, (f"/{name}",), 60_000, 1, False)
+            claim = Claim(CLAIM, op.RequestHeader(name, b""), name, (f"/{name}",), 60_000, 1, False)
             insert = wire.ModifyRequest(inserts=[wire.Insert(queue=f"/{name}", id=name)])
             first, second, third = (nodes[number // 3**place % 3] for place in range(3))
             leaves_s = 0.1 + 0.0001 * number

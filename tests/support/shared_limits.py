@@ -88,7 +88,7 @@ _NOT_SHARED: Final = """
     backends.state_import MAX_IN_FLIGHT
     core.field_types MAX_NUMBER
     core.handlers.leases MAX_CLAIM_BYTES
-    core.handlers.mail MAX_UNREAD_BYTES
+    core.handlers.inbox MAX_UNREAD_BYTES
     core.handlers.prefix_moves MAX_DROPPED
     core.handlers.reads MAX_SCANNED MAX_ROWS MAX_TASK_BATCH
     core.handlers.renumbering MAX_COST

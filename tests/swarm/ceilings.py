@@ -73,7 +73,7 @@ class _Checker:
         self._machine = machine
         self._modify = modify
         self._bytes, self._tasks = _bytes_by_prefix(machine), _tasks_by_prefix(machine)
-        self._mail = _inbox_ends(machine)
+        self._inbox = _inbox_ends(machine)
         applied, _ = live_workflows.split_cancellations(machine, modify)
         self._charged = growth_of(machine, applied, task_keys.plan(machine, modify).duplicates)
         changes = starmap(op.Change, modify.changes)
@@ -94,8 +94,8 @@ class _Checker:
     def _credit_own_writes(self, outcome: Modified) -> int:
         """Return the size of what needs no space: cancellations, outcomes without results, and links between uses of a key."""
         machine, before = self._machine, self._bytes.total()
-        for id_ in _inbox_ends(machine) - self._mail:
-            for record in read(machine, id_, INBOX).trimmed(self._mail[id_]).records:
+        for id_ in _inbox_ends(machine) - self._inbox:
+            for record in read(machine, id_, INBOX).trimmed(self._inbox[id_]).records:
                 if record.type != SIGNAL:
                     prefix = prefix_of(machine.tasks[id_].queue.name)
                     self._bytes[prefix] += len(encode(record._replace(value=b"")))

@@ -34,8 +34,8 @@ from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
 from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
+from tests.swarm.inbox import InboxChecker
 from tests.swarm.live_limits import LiveLimitChecker, goes_on, is_started
-from tests.swarm.mail import MailChecker
 from tests.swarm.needs import NeedChecker
 from tests.swarm.steps import is_finished, require
 from tests.swarm.streams import StreamChecker
@@ -135,7 +135,7 @@ class GuaranteeChecker:
         self._logs = LogChecker(machine)
         self._streams = StreamChecker(machine)
         self._needs = NeedChecker(machine)
-        self._mail = MailChecker(machine)
+        self._inbox = InboxChecker(machine)
         self._live_limits = LiveLimitChecker(machine)
         self._forget_history()
 
@@ -143,7 +143,7 @@ class GuaranteeChecker:
         self._logs.start_over()
         self._streams.start_over()
         self._needs.start_over()
-        self._mail.start_over()
+        self._inbox.start_over()
         self._live_limits.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
         self._responses: dict[
@@ -196,7 +196,7 @@ class GuaranteeChecker:
         self._logs.check()
         self._streams.check(operation, outcome, before)
         self._needs.check(operation, outcome, before)
-        self._mail.check(operation, outcome)
+        self._inbox.check(operation, outcome)
         self._live_limits.check(operation, outcome)
         self._history_seen, self._declared = len(self._history), _with_history(machine)
         return before, after
@@ -483,7 +483,7 @@ class GuaranteeChecker:
         inserts = self._check_keys(modify, outcome, before, after)
         expected = {id_: row.version for id_, row in before.items()}
         expected |= {change[0]: change[1] + 1 for change in modify.changes}
-        for id_ in self._mail.cancelled_by_mail:  # waking a workflow may take a new version
+        for id_ in self._inbox.cancelled_through_inbox:  # waking a workflow may take a new version
             if _is_held(before[id_], now_ms) or after[id_].version == before[id_].version:
                 expected[id_] = before[id_].version
         for id_, _, _ in modify.deletes:

@@ -52,7 +52,8 @@ class StreamDrawer:
             {"changes": [op.Change(task.id, 0, None, op.DELAY, options=pick(((), requeue)))]},
         ))  # fmt: skip
         header = pick(
-            ((),) * 6 + (op.Header(by="alice"), op.Header(ceilings=self._ceilings.draw()))
+            ((),) * 6
+            + (op.RequestHeader(by="alice"), op.RequestHeader(ceilings=self._ceilings.draw()))
         )
         claimant = pick((HOLDER,) * 9 + ("w2",))
         return Entry([[op.Modify(op.MODIFY, header, claimant, **end, more=op.More(emits=[emit]))]])

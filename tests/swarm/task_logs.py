@@ -87,7 +87,7 @@ class LogChecker:
                 self._expected[key] = Log(log.start, (*log.records, record))
 
     def check(self) -> None:
-        """Compare all logs with what is expected. The state machine may also have added mail."""
+        """Compare all logs with what is expected. The state machine may also have added inbox messages."""
         machine = self._machine
         if not (machine.logs or self._expected) or machine.import_progress is not None:
             return

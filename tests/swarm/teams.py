@@ -205,13 +205,13 @@ class _Checker:
             if id_ not in self._before:
                 self._check_arrival(None, new)
             elif new != (old := self._before[id_]):
-                self._check_mail(old, new)
+                self._check_inbox(old, new)
                 if _function_of(new.row.queue) == _function_of(old.row.queue):
                     self._check_change(old, new)
                 else:
                     self._check_move(old, new)
 
-    def _check_mail(self, old: _Seen, new: _Seen) -> None:
+    def _check_inbox(self, old: _Seen, new: _Seen) -> None:
         for record in new.inbox.trimmed(old.inbox.end).records:
             if record.type == SIGNAL:
                 require(old.only_signals != (), "an unwanted signal is accepted", self._operation)

@@ -11,9 +11,9 @@ from raftq_cluster.core.handlers import (
     cancellation,
     growth,
     idempotency,
+    inbox,
     leases,
     live_workflows,
-    mail,
     modification,
     move_permissions,
     state_import,
@@ -268,7 +268,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "a needed task is collected",
         118,
     ),
-    "mail wakes no workflow": (
+    "an inbox message wakes no workflow": (
         State.post,
         "if is_suspended(task.shared.optional)",
         "if False",
@@ -276,38 +276,38 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         3,
     ),
     "a dead letter accepts a signal": (
-        mail.receipt,
+        inbox.receipt,
         " or task.is_dead_lettered()",
         "",
         "a workflow that cannot read accepts a signal",
         12,
     ),
     "a signal that starts its workflow needs no permission": (
-        mail.recipients,
+        inbox.recipients,
         "if grants is not None and",
         "if task is not None and grants is not None and",
         "without permission, a workflow starts with a signal",
         29,
     ),
-    "a suspension ignores later mail": (
-        mail.with_suspension,
+    "a suspension ignores a later message": (
+        inbox.with_suspension,
         "if inbox.end !=",
         "if inbox.end <",
         "a wake-up is lost",
         8,
     ),
     "every change ends a suspension": (
-        mail.with_suspension,
+        inbox.with_suspension,
         "was_suspended and new.at == old.at",
         "False",
         "a wake-up is lost",
         113,
     ),
-    "an end ignores later mail": (
-        mail.failures,
+    "an end ignores a later message": (
+        inbox.failures,
         "seen != state",
         "seen > state",
-        "a write ignores unread mail",
+        "a write ignores an unread message",
         98,
     ),
     "a collected child posts no outcome": (

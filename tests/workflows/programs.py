@@ -39,7 +39,7 @@ class Node(NamedTuple):
 
 class Program(NamedTuple):
     root: Node
-    mail: list[tuple[float, str]]  # when a signal with this name is sent, or "cancel"
+    messages: list[tuple[float, str]]  # when a signal with this name is sent, or "cancel"
     hides_labels: bool  # whether all steps look alike, so that only their order tells them apart
 
     def is_plain(self) -> bool:
@@ -48,7 +48,7 @@ class Program(NamedTuple):
         durations = [n.seconds for n in timed]
         if len(set(durations)) < len(durations):
             return False
-        is_cancelled = any(what == "cancel" for _, what in self.mail)
+        is_cancelled = any(what == "cancel" for _, what in self.messages)
         return not is_cancelled and all(n.kind not in ONLY_IN_WORKFLOWS for n in self.root.walk())
 
 
@@ -65,11 +65,11 @@ def generate(seed: int, depth: int = 3) -> Program:
         return Node(kind, next(labels), seconds, [node(height - 1) for _ in range(size)])
 
     root = node(depth)
-    mail = [random.choice(SIGNALS) for _ in range(random.randrange(5))]
-    mail += ["cancel"] if not is_plain and random.random() < 0.35 else []
-    times = random.sample(range(1, 40_000), len(mail))
+    messages = [random.choice(SIGNALS) for _ in range(random.randrange(5))]
+    messages += ["cancel"] if not is_plain and random.random() < 0.35 else []
+    times = random.sample(range(1, 40_000), len(messages))
     return Program(
-        root, sorted(zip([ms / 1_000 for ms in times], mail, strict=True)), seed % 2 == 1
+        root, sorted(zip([ms / 1_000 for ms in times], messages, strict=True)), seed % 2 == 1
     )
 
 

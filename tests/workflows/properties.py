@@ -12,7 +12,7 @@ import msgspec
 
 from raftq.wire.journal.entries import Cancel, Failed, decode_entry
 from raftq.wire.workflows import WorkflowReport
-from raftq.workflows.machine import Machine
+from raftq.workflows.machine import WorkflowMachine
 from tests.workflows.programs import (
     UPDATE,
     Program,
@@ -33,11 +33,11 @@ def program_of(seed: int) -> Program:
     program = generate(seed)
     if seed % 3 != 1:
         return program
-    signals = [mail for mail in program.mail if mail[1] != "cancel"]
+    signals = [messages for messages in program.messages if messages[1] != "cancel"]
     program = Program(with_undos(program.root), signals, program.hides_labels)
     journal = Run(program).journal
     at_ms = Random(seed).randrange(1, max(2, journal[-1].time - journal[0].time))
-    return program._replace(mail=sorted([*signals, (at_ms / 1_000, "cancel")]))
+    return program._replace(messages=sorted([*signals, (at_ms / 1_000, "cancel")]))
 
 
 def check_uninterrupted(seed: int) -> Counter[str]:
@@ -112,7 +112,7 @@ def _check_signals(run: Run) -> Counter[str]:
     for number, (reply, was_received) in run.deliveries.items():
         value = signal_value(number)
         expected = "consumed" if value in run.world.received else "dropped", None
-        if value in run.world.received and run.program.mail[number][1] == UPDATE.name:
+        if value in run.world.received and run.program.messages[number][1] == UPDATE.name:
             expected = run.world.answers.get(value, ("unanswered", None))
         assert shown.get(str(number), ("dropped", None)) == expected, (number, expected, shown)
         if reply.state not in ("unread", "pending"):
@@ -125,8 +125,10 @@ def _check_signals(run: Run) -> Counter[str]:
 def check_updates(seed: int) -> Counter[str]:
     """In a program with many updates, a fault changes no answer. Each kind of fault hits one random write."""
     program, random = generate(seed), Random(seed)
-    mail = [(ms / 1_000, UPDATE.name) for ms in random.sample(range(1, 20_000), 6)]
-    program = Program(with_updates(program.root), sorted(program.mail + mail), program.hides_labels)
+    messages = [(ms / 1_000, UPDATE.name) for ms in random.sample(range(1, 20_000), 6)]
+    program = Program(
+        with_updates(program.root), sorted(program.messages + messages), program.hides_labels
+    )
     expected = Run(program)
     for fault in FAULTS:
         run = Run(program, fault, random.randint(1, expected.writes))
@@ -153,7 +155,7 @@ def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:
 
 def check_requeue(seed: int) -> Counter[str]:
     """A requeue repeats no success, forgets no step, and does not continue after an undo."""
-    run = Run(generate(seed)._replace(mail=[]), requeues=True)
+    run = Run(generate(seed)._replace(messages=[]), requeues=True)
     before, after = run.reports[0], run.reports[-1]
     assert after.state in ("finished", "failed"), after
     assert after.waits is None or after.waits.problem is None, after.waits
@@ -168,7 +170,7 @@ def check_requeue(seed: int) -> Counter[str]:
 def check_fork(seed: int) -> Counter[str]:
     """A fork at any step keeps the results of the steps before it, and runs to its end."""
     fork_at = Random(seed).random()
-    original, *forks = Run(generate(seed)._replace(mail=[]), fork_at=fork_at).reports
+    original, *forks = Run(generate(seed)._replace(messages=[]), fork_at=fork_at).reports
     for fork in forks:
         assert fork.state == "finished", fork
         kept = int(fork_at * len(original.steps))
@@ -200,7 +202,7 @@ def check_replay(path: Path) -> Counter[str]:
         seed, version, outcome, entries = json.loads(line)
         program = generate(seed)._replace(hides_labels=False)
         app_of(program, world := World(program))
-        machine = Machine(world.workflow._body)
+        machine = WorkflowMachine(world.workflow._body)
         try:
             machine.replay([decode_entry(json.dumps(entry)) for entry in entries])
             assert machine.is_over(), seed

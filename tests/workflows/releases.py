@@ -146,7 +146,7 @@ class Deploys:
         self.instant: set[int] = set()  # nodes that have ended when they began
         self.slept = defaultdict[int, set[float]](set)
         self._apps: dict[int, raftq.App] = {}
-        self._journals: list[tuple[raftq.Task, list[wire.Entry]]] = []
+        self._journals: list[tuple[raftq.Task, list[wire.JournalEntry]]] = []
         self._has_broken_code_passed_check = False
 
     def _generate_releases(self) -> list[Release]:
@@ -226,7 +226,7 @@ class Deploys:
             for task in await run.client.tasks(QUEUE + suffix):
                 self._journals.append((task, await read_journal(run.client, task.id)))
 
-    def _mismatch(self, number: int, task: raftq.Task, journal: list[wire.Entry]) -> str:
+    def _mismatch(self, number: int, task: raftq.Task, journal: list[wire.JournalEntry]) -> str:
         workflow: Any = self._app(number).functions[QUEUE]
         try:
             workflow._check_journal(journal, task)
@@ -252,7 +252,7 @@ class Deploys:
             counts["typos at a passed point"] += typo > 0
         return counts
 
-    def _check_writers(self, run: Run, journal: list[wire.Entry], *, has_typo: bool) -> None:
+    def _check_writers(self, run: Run, journal: list[wire.JournalEntry], *, has_typo: bool) -> None:
         writer, has_patch = None, False
         for entry in journal:
             writer = run.apps_by_worker.get(entry.worker, writer)

@@ -1,6 +1,6 @@
 """Run a program as a workflow in simulated time, with a fault at one write of its workers.
 
-Mail, cancellations of jobs and the replacement of a worker take no time. So a fault must not even change when the parts
+Inbox messages, cancellations of jobs and the replacement of a worker take no time. So a fault must not even change when the parts
 of a program end.
 """
 
@@ -95,7 +95,7 @@ def run_plain(program: Program) -> list[Any]:
 
     async def run() -> list[Any]:
         flow = PlainFlow()
-        for number, (at, name) in enumerate(program.mail):
+        for number, (at, name) in enumerate(program.messages):
             asyncio.get_running_loop().call_at(at, flow.send, name, signal_value(number))
         return await interpret(World(program).interpreter(flow), program.root)
 
@@ -182,7 +182,7 @@ class Run:
         self.reports: list[
             WorkflowReport
         ] = []  # at its end, and again after the requeue or the fork
-        self.journal: list[wire.Entry] = []
+        self.journal: list[wire.JournalEntry] = []
         # By the number of a signal: what its sender was told, and whether the body had received it by then.
         self.deliveries: dict[int, tuple[DeliveryReply, bool]] = {}
         self.program, self._fault, self._position = program, fault, position
@@ -220,13 +220,13 @@ class Run:
         return self._fault if self.writes == self._position else None
 
     async def announce(self) -> None:
-        """Tell the workers about new mail and cancelled jobs, which they would notice only later."""
+        """Tell the workers about new inbox messages and cancelled jobs, which they would notice only later."""
         machine = self.machine
         for id_, logs in machine.logs.items():
             if logs.inbox.end != self._inbox_ends.get(id_, 0):
                 self._inbox_ends[id_] = logs.inbox.end
                 for each in self._runners[id_]:
-                    each.notice_mail()
+                    each.notice_inbox()
         for connection in [it for it in self._connections if not it.is_dead]:
             for lease in [run.lease for run in connection.worker._active_runs]:
                 task = machine.tasks.get(lease.task.id) if lease.on_task_changed else None
@@ -236,7 +236,7 @@ class Run:
                     await connection.worker._services.leases.read_again([lease])
 
     def forget_announcements(self, restored: Machine) -> None:
-        """Continue from the mail of a restored cluster, without telling the workers."""
+        """Continue from the inboxes of a restored cluster, without telling the workers."""
         self._inbox_ends = {id_: logs.inbox.end for id_, logs in restored.logs.items()}
         self._cancelled.clear()
 
@@ -350,7 +350,7 @@ class Run:
 
     async def _drive(self) -> None:
         client, senders = self.client, list[asyncio.Task[None]]()
-        for number, (at, what) in enumerate(self.program.mail):
+        for number, (at, what) in enumerate(self.program.messages):
             await self.clock.sleep_until(at)
             if what == "cancel":
                 await self.cancel("order")

@@ -20,7 +20,7 @@ from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.wire.journal.entries import Entry
+from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq.workflows import CodeChanged, Workflow
 from raftq.workflows.journal import read_journal
@@ -106,12 +106,12 @@ def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:
                 yield tasks[start : start + READS_IN_FLIGHT]
 
 
-async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[Entry]]:
+async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[JournalEntry]]:
     journals = await asyncio.gather(*[read_journal(client, task.id) for task in tasks])
     return {task.id: journal for task, journal in zip(tasks, journals, strict=True)}
 
 
-def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Entry]) -> str:
+def _mismatch(client: Client, functions: Functions, task: Task, journal: list[JournalEntry]) -> str:
     """Return why the code could not continue a job or workflow, or the failed children that it resumes; or ""."""
     function = functions.get(task.queue) or functions.get(work_queue_of(task.queue))
     if function is None:

@@ -16,8 +16,8 @@ from raftq.wire.export_file import (
     AbandonReply,
     ExportFailedError,
     ExportFileError,
+    ExportHeader,
     Footer,
-    Header,
     ImportReply,
     Reader,
 )
@@ -63,7 +63,7 @@ async def export(
     write: Callable[[bytes], object],
     *,
     stale: bool = False,
-) -> list[tuple[Header, Footer]]:
+) -> list[tuple[ExportHeader, Footer]]:
     """Download an export from the first ready node, and pass its bytes to ``write``. Return as :func:`check`.
 
     With ``stale``, the node exports its local state even if it cannot reach a leader. The newest tasks may be missing.
@@ -141,7 +141,7 @@ async def _choose_node(
     return fallback
 
 
-def check(chunks: Iterator[bytes]) -> list[tuple[Header, Footer]]:
+def check(chunks: Iterator[bytes]) -> list[tuple[ExportHeader, Footer]]:
     """Verify an export file, and return the header and footer of each shard in it.
 
     Raises:
@@ -161,6 +161,6 @@ def _verify_chunk(reader: Reader, chunk: bytes) -> None:
         pass
 
 
-def _verify_end(reader: Reader) -> list[tuple[Header, Footer]]:
+def _verify_end(reader: Reader) -> list[tuple[ExportHeader, Footer]]:
     reader.end()
     return reader.sections

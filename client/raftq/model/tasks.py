@@ -55,7 +55,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``after``, ``group``, ``expires_ms``, ``keep_ms``, ``headers`` and ``key`` are explained in :class:`Insert`.
     ``cancelled`` says why the task was cancelled, and ``replaced`` that a later task has taken its key. ``duplicate``
     marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
-    ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as it gets mail.
+    ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as its inbox gets a message.
 
     ``kind`` is ``task``, ``job`` or ``workflow``. ``reason_code`` is the cause of ``cancelled``, or else of ``err``:
     ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
@@ -188,11 +188,11 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         ``expires`` has passed does not run.
 
         ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to ``QUEUE/done/gc=0`` as soon
-        as no client holds it. A workflow that has started gets the cancellation as mail, unless you hold it. To move or
+        as no client holds it. A workflow that has started gets the cancellation in its inbox, unless you hold it. To move or
         delete such a workflow without its compensations, pass ``force``. ``reason_code`` goes with ``cancel`` or ``err``.
 
-        ``seen`` is the end of the task's inbox when you last read it: the change fails if mail has arrived since. With
-        ``suspend`` it succeeds, and any further mail makes the task ready. ``status`` is JSON of up to 32 KiB, which
+        ``seen`` is the end of the task's inbox when you last read it: the change fails if a message has arrived since. With
+        ``suspend`` it succeeds, and any further message makes the task ready. ``status`` is JSON of up to 32 KiB, which
         :meth:`AsyncClient.logs` returns. ``result`` is for the parent and the history of a task that ends: a dict such
         as ``{"value": 7}``, of up to 300 KiB.
         """
@@ -256,7 +256,7 @@ class Insert:
     tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
 
     ``kind`` says whether the task is a job or a workflow; ``enqueue`` sets it.
-    The workflow ``parent`` gets the task's outcome as mail. The same modification must append to its journal.
+    The workflow ``parent`` gets the task's outcome in its inbox. The same modification must append to its journal.
     """
 
     queue: str

@@ -114,7 +114,7 @@ class Task(TopLevelReply, kw_only=True):
     reason_code: str | UnsetType = UNSET  # the cause of ``cancelled``, or else of ``err``
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``; missing for a plain task
     parent: str | UnsetType = UNSET  # the workflow that has started the task
-    suspended: bool | UnsetType = UNSET  # mail makes the task ready before ``at``
+    suspended: bool | UnsetType = UNSET  # an inbox message makes the task ready before ``at``
     state: JobState | UnsetType = UNSET
     function: str | UnsetType = UNSET  # the work queue of a job or workflow, also after it has left
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
@@ -212,13 +212,13 @@ class Change(Document):
 
     ``cancel`` cancels the task with this reason. It moves to ``QUEUE/done/gc=0`` for its ``keep_ms`` or an hour: at once,
     or, if it stays held, when its holder releases it or the lease expires. If it is a workflow that has started and you
-    do not hold it, it gets the cancellation as mail instead, and runs its compensations. Only its holder can move such
+    do not hold it, it gets the cancellation in its inbox instead, and runs its compensations. Only its holder can move such
     a workflow, change its value or delete it, unless you give ``force``.
 
     ``reason_code`` tells programs the cause of ``cancel``, or else of ``err``. It lasts as long as that text.
 
-    ``seen`` is the end of the task's inbox when you last read it. If mail has arrived since, the change is refused. With
-    ``suspend``, it is applied, and the task is ready as soon as it has further mail. ``status`` stores up to 32 KiB of
+    ``seen`` is the end of the task's inbox when you last read it. If a message has arrived since, the change is refused. With
+    ``suspend``, it is applied, and the task is ready as soon as it has a further message. ``status`` stores up to 32 KiB of
     JSON beside the task's logs. ``result`` is as in a delete.
     """
 
@@ -480,7 +480,7 @@ class FailedPart(Reply):
 
     ``reason`` is ``exists`` (another task has the id of an insert), ``missing``, ``version`` (``version`` is the task's
     current one), ``claimed`` (``claimant`` holds the task until ``until``), ``position`` (the log does
-    not end there), ``cancelled`` (before its first append) or ``unread_mail`` (the inbox has grown beyond ``seen``).
+    not end there), ``cancelled`` (before its first append) or ``unread_messages`` (the inbox has grown beyond ``seen``).
     Parts about docs have ``namespace``, and ``key`` if the set is known. ``id`` is empty if the part names a set.
     """
 
@@ -488,7 +488,7 @@ class FailedPart(Reply):
     index: int  # position in that list of the request, from 0
     id: str
     reason: Literal[
-        "exists", "missing", "version", "claimed", "position", "cancelled", "unread_mail"
+        "exists", "missing", "version", "claimed", "position", "cancelled", "unread_messages"
     ]
     version: int | UnsetType = UNSET
     claimant: str | UnsetType = UNSET

@@ -8,7 +8,7 @@ for users.
     section  MAGIC  frame(HEADER)  frame(PART)…  frame(FOOTER)
     frame    kind (1 byte)  length of the payload (4 bytes)  CRC-32 of these and the payload (4 bytes)  payload
 
-Numbers are little-endian. Payloads are MessagePack: a :class:`Header`, arrays of records, and a :class:`Footer`, which
+Numbers are little-endian. Payloads are MessagePack: a :class:`ExportHeader`, arrays of records, and a :class:`Footer`, which
 contains a BLAKE2b hash of everything in the section before its frame. A file has one section for each shard.
 
 An export that fails midway can end with ``frame(ERROR)``, a problem document, in place of any frame or section.
@@ -50,7 +50,7 @@ class ExportFailedError(ExportFileError):
         self.problem = problem
 
 
-class Header(msgspec.Struct, kw_only=True):
+class ExportHeader(msgspec.Struct, kw_only=True):
     """Where and when the file was written. Readers ignore fields that they do not know."""
 
     format: int
@@ -110,7 +110,7 @@ class Part(NamedTuple):
     payload: bytes
 
 
-Frame: TypeAlias = Header | Part | Footer
+Frame: TypeAlias = ExportHeader | Part | Footer
 
 
 class Writer:
@@ -120,7 +120,7 @@ class Writer:
         self._hash = blake2b(digest_size=_CHECKSUM_BYTES)
         self.parts = 0
 
-    def header(self, header: Header) -> bytes:
+    def header(self, header: ExportHeader) -> bytes:
         """Return the first bytes of the file: the magic number and the header frame."""
         return self._add_to_hash(MAGIC + _encode_frame(_HEADER, _encode(header)))
 
@@ -150,13 +150,13 @@ class Reader:
     """An incremental parser that verifies a file. It buffers at most one frame and the last chunk."""
 
     def __init__(self) -> None:
-        self.sections: list[tuple[Header, Footer]] = []  # those that are complete
+        self.sections: list[tuple[ExportHeader, Footer]] = []  # those that are complete
         self._buffer = bytearray()
         self._offset = 0  # the file position of the start of the buffer
         self._begin_section()
 
     def _begin_section(self) -> None:
-        self.header: Header | None = None
+        self.header: ExportHeader | None = None
         self.footer: Footer | None = None
         self._hash = blake2b(digest_size=_CHECKSUM_BYTES)
         self._has_magic = False
@@ -252,8 +252,8 @@ class Reader:
         return ExportFileError(f"the file is damaged, at byte {self._offset} or shortly after it")
 
 
-def _decode_header(payload: bytes) -> Header:
-    header = msgspec.msgpack.decode(payload, type=Header)
+def _decode_header(payload: bytes) -> ExportHeader:
+    header = msgspec.msgpack.decode(payload, type=ExportHeader)
     if header.format == _DEVELOPMENT_FORMAT:
         raise ExportFileError(
             "the file was written by a development build from before raftq 0.1, and this version cannot read it:"

@@ -1,6 +1,6 @@
 """Decode the header of a job: raftq's own fields, under the key ``#`` of its task's value. Pure.
 
-Any program that may enqueue writes this object, so code reads its fields only from :class:`Header`. Code that stores a
+Any program that may enqueue writes this object, so code reads its fields only from :class:`JobHeader`. Code that stores a
 new header copies the object as it is (:mod:`raftq.jobs.job_state`), which keeps the fields of other programs and
 releases.
 """
@@ -19,7 +19,7 @@ Zones = dict[str, list[list[str | int]]]
 """Maps a time zone's name to the paths of its times. A path is an argument name, then fields, keys and indexes."""
 
 
-class Header(Struct, frozen=True, kw_only=True, gc=False):
+class JobHeader(Struct, frozen=True, kw_only=True, gc=False):
     """The fields of a header. :mod:`raftq.jobs.job_state` says what each means. Unknown fields are ignored."""
 
     # Set when the job is enqueued.
@@ -41,25 +41,25 @@ class Header(Struct, frozen=True, kw_only=True, gc=False):
     fork_of: tuple[Id, int] | None = None
 
 
-class InvalidHeader(Header, frozen=True, kw_only=True, gc=False):
+class InvalidHeader(JobHeader, frozen=True, kw_only=True, gc=False):
     """Stands for a header that cannot be decoded, and has no fields set. Its job can be listed and ended, but not run."""
 
     reason: str
 
 
-_EMPTY: Final = Header()
+_EMPTY: Final = JobHeader()
 
 
-def read_header(value: object) -> Header:
+def read_header(value: object) -> JobHeader:
     """Decode the header in a job's value. Never raises: see :class:`InvalidHeader`."""
     fields = value.get(HEADER) if isinstance(value, dict) else None
     return _EMPTY if fields is None else decode_header(fields)
 
 
-def decode_header(fields: object) -> Header:
+def decode_header(fields: object) -> JobHeader:
     """Decode a header from JSON types. Never raises: see :class:`InvalidHeader`."""
     try:
         # Not strict, because another program may write 1000.0 for 1000.
-        return msgspec.convert(fields, Header, strict=False)
+        return msgspec.convert(fields, JobHeader, strict=False)
     except msgspec.ValidationError as error:
         return InvalidHeader(reason=f'the field "{HEADER}" of the value is invalid: {error}')

@@ -1,4 +1,4 @@
-"""The tasks that a workflow inserts, and the events for their outcomes, which the cluster delivers as mail.
+"""The tasks that a workflow inserts, and the events for their outcomes, which the cluster delivers to its inbox.
 
 A failed child has ended, and never runs again. A requeue of its parent *resumes* a child workflow by inserting a new task
 with a copy of its journal, whose last entry says what to repeat. So the steps of the child keep their idempotency keys.
@@ -22,7 +22,7 @@ from raftq.wire.names import FAILURE_CODES, done_queue
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.outages import through_outages
 from raftq.workflows.flow import ChildCall
-from raftq.workflows.machine import Command, Machine
+from raftq.workflows.machine import Command, WorkflowMachine
 from raftq.workflows.values import to_raw
 
 
@@ -42,7 +42,9 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
     )
 
 
-async def key_takeover(client: AsyncClient, insert: Insert, machine: Machine) -> Change | None:
+async def key_takeover(
+    client: AsyncClient, insert: Insert, machine: WorkflowMachine
+) -> Change | None:
     """Return the change that takes the key of ``insert`` from a kept child: a predecessor's, or one with a wrong result.
 
     It frees the key only if that task still has it, whereas the rule "replace" could hit a newer task.

@@ -1,11 +1,11 @@
 """Decide whether code may continue a workflow. Pure.
 
-Besides its commands, an entry notes what else the body did: its patches, the signals that it read or began to wait for,
-and how it ended. Replay takes the same notes, and code that differs in any of them is incompatible. Without the notes, a
+Besides its commands, an entry has metadata about what else the body did: its patches, the signals that it read or began
+to wait for, and how it ended. Replay derives the same metadata, and code that differs in it is incompatible. Otherwise a
 typo before a ``receive`` would look like a failure of the workflow, and its payment would be refunded.
 
 A requeue or a fork *supersedes* the last entries before it, because the body is meant to take another path there. Their
-notes do not count. The first entry after them has new notes for all of them.
+metadata does not count. The first entry after them has new metadata for all of them.
 """
 
 from collections import Counter
@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from raftq.model.tasks import Task
 from raftq.wire.job_header import read_header
 from raftq.wire.journal import entries as wire
-from raftq.wire.journal.entries import Entry
+from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.journal.forks import has_failed
 
 _FAILURES: Final = (wire.Failed, wire.Stopped)
-_STATES: Final = {  # by ``Entry.outcome``
+_STATES: Final = {  # by ``JournalEntry.outcome``
     "": "was waiting",
     "finished": "had finished",
     "failed": "had failed",
@@ -37,21 +37,21 @@ class CodeChanged(Exception):  # noqa: N818 - public name
 class Replay(NamedTuple):
     """A journal's entries, and the indexes of those that are superseded, and of those in which each patch applies."""
 
-    entries: list[Entry]
+    entries: list[JournalEntry]
     superseded: set[int]
     undecided: set[int]
 
 
-def _redos_in(entry: Entry) -> list[wire.Redo]:
+def _redos_in(entry: JournalEntry) -> list[wire.Redo]:
     return [event for event in entry.events if isinstance(event, wire.Redo)]
 
 
-def supersedes(entries: Sequence[Entry]) -> bool:
+def supersedes(entries: Sequence[JournalEntry]) -> bool:
     """Return whether these entries may change how earlier ones are replayed."""
     return any(entry.fork or _redos_in(entry) for entry in entries)
 
 
-def for_replay(entries: Sequence[Entry]) -> Replay:
+def for_replay(entries: Sequence[JournalEntry]) -> Replay:
     """Return the entries as the body is to see them."""
     redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}
     result, superseded = list(entries), set[int]()
@@ -71,12 +71,12 @@ def for_replay(entries: Sequence[Entry]) -> Replay:
     return Replay(result, superseded, _decide_patches(result, superseded))
 
 
-def _ends_range(redo: wire.Redo, following: Sequence[Entry]) -> bool:
-    """A fork copies the events of a requeue, but no notes of the entries after it."""
+def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
+    """A fork copies the events of a requeue, but no metadata of the entries after it."""
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 
 
-def _decide_patches(entries: list[Entry], superseded: set[int]) -> set[int]:
+def _decide_patches(entries: list[JournalEntry], superseded: set[int]) -> set[int]:
     """Let the code that has continued after superseded entries decide their patches. Return those for which none has.
 
     A patch that a recorded command may depend on can be dropped, but not added.
@@ -98,9 +98,13 @@ def _decide_patches(entries: list[Entry], superseded: set[int]) -> set[int]:
 
 
 def difference(
-    recorded: Entry, replayed: Entry, describe_code: Callable[[], str], *, asks_for_more: bool
+    recorded: JournalEntry,
+    replayed: JournalEntry,
+    describe_code: Callable[[], str],
+    *,
+    asks_for_more: bool,
 ) -> str:
-    """Return how the replay of an entry differs from its notes, as the rest of a sentence about the workflow; or ""."""
+    """Return how the replay of an entry differs from its metadata, as the rest of a sentence about the workflow; or ""."""
     has_ended_early = replayed.outcome not in ("", recorded.outcome)
     for name in () if has_ended_early else recorded.patches:
         if name not in replayed.patches and name not in recorded.retired:
@@ -111,7 +115,7 @@ def difference(
     return what and f"{what}, but now {describe_code()}"
 
 
-def _missed_signal(recorded: Entry, replayed: Entry) -> str:
+def _missed_signal(recorded: JournalEntry, replayed: JournalEntry) -> str:
     for which, was_accepted in recorded.read.items():
         if was_accepted and which not in replayed.read:
             return f"read the signal {which.partition(' ')[2]}"
@@ -133,7 +137,7 @@ def refuse_started_job(task: Task) -> None:
         raise CodeChanged("it was started as a job, but is a workflow here")
 
 
-def needs_no_code(entries: Sequence[Entry]) -> bool:
+def needs_no_code(entries: Sequence[JournalEntry]) -> bool:
     """Return whether any worker can cancel a workflow: it has not started, or has failed and run all its undos."""
     if not any(isinstance(it, wire.Start) for entry in entries for it in entry.events):
         return True

@@ -32,7 +32,7 @@ from raftq.workflows.compatibility import CodeChanged, refuse_started_job
 from raftq.workflows.determinism import warn_about_nondeterminism
 from raftq.workflows.flow import AsyncFlow, running_flow
 from raftq.workflows.handles import WorkflowHandle
-from raftq.workflows.machine import Machine
+from raftq.workflows.machine import WorkflowMachine
 from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.runner import Program, Runner
 from raftq.workflows.sync_flow import BodyThread, Flow
@@ -161,7 +161,7 @@ class Workflow(JobFunction[P, R_co]):
         worker._handle(
             self.queue,
             run,
-            # Only until its first entry. A later cancellation is mail.
+            # Only until its first entry. A later cancellation is an inbox message.
             replacement=partial(
                 held_jobs.replacement, queue=self.queue, keep_ms=self._config.keep_ms
             ),
@@ -173,7 +173,7 @@ class Workflow(JobFunction[P, R_co]):
             self._was_inspected = True
             warn_about_nondeterminism(self.function)
 
-    def _body(self, machine: Machine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
+    def _body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
         """Decode the arguments, and return a function that begins the body. Raises CodeChanged."""
         parents = deepcopy(start.parents)  # the body may change them before the event is stored
 
@@ -212,10 +212,10 @@ class Workflow(JobFunction[P, R_co]):
             raise
         return fields
 
-    def _check_journal(self, entries: Sequence[wire.Entry], task: Task) -> Sequence[str]:
+    def _check_journal(self, entries: Sequence[wire.JournalEntry], task: Task) -> Sequence[str]:
         """Return the ids of the failed children that this code would resume. Raise CodeChanged if it could not continue."""
         self._inspect_once()
-        machine = Machine(self._body, task.id, task.key)
+        machine = WorkflowMachine(self._body, task.id, task.key)
         try:
             machine.replay(entries)
             if not machine.has_started():

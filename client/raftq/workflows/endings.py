@@ -22,7 +22,7 @@ from raftq.worker.error_text import format_error, truncate
 from raftq.workflows import status
 from raftq.workflows.compatibility import CodeChanged, is_started_job
 from raftq.workflows.journal import Journal, count_fitting
-from raftq.workflows.machine import Machine
+from raftq.workflows.machine import WorkflowMachine
 
 REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
@@ -40,14 +40,14 @@ MAX_RESUMED_BYTES: Final = 2**20
 
 
 class Endings:
-    """Builds the commits for one claim of a task. Mail that came since the last read undoes a sleep, and refuses an end."""
+    """Builds the commits for one claim of a task. An inbox message that came since the last read undoes a sleep, and refuses an end."""
 
     def __init__(self, function: JobDefinition, task: Task, journal: Journal, keep_ms: int) -> None:
         self._function, self._task, self._journal, self._keep_ms = function, task, journal, keep_ms
         self.progress: bytes | None = None
         """The progress to store, as JSON, once it has differed from that of the claimed task."""
 
-    def sleep(self, machine: Machine, now_ms: int, refusal: str) -> Completion:
+    def sleep(self, machine: WorkflowMachine, now_ms: int, refusal: str) -> Completion:
         """Release the task until its next timer or retry. ``refusal`` says why children could not be enqueued."""
         waits = status.waits_of(machine, now_ms, is_held=False)
         waits.problem = self._problem("children_refused", refusal, now_ms) if refusal else None
@@ -124,7 +124,7 @@ class Endings:
         change = job_state.cancellation(self._task, self._function.queue, self._keep_ms, reason)
         return self._journal.completion(self._ending("done", replace(change, reason_code=code)))
 
-    def end(self, machine: Machine, now_ms: int) -> Completion:
+    def end(self, machine: WorkflowMachine, now_ms: int) -> Completion:
         """Store the outcome of a workflow that is over, or begin its next journal."""
         assert machine.outcome is not None
         state, value = machine.outcome
@@ -141,7 +141,7 @@ class Endings:
             return self.cancelled(TIMED_OUT, "timed_out")
         return self.cancelled(machine.cancel_reason or ON_REQUEST)
 
-    def _fail(self, machine: Machine, error: BaseException, now_ms: int) -> Completion:
+    def _fail(self, machine: WorkflowMachine, error: BaseException, now_ms: int) -> Completion:
         """Dead-letter a workflow, which the cluster turns into an end if it is a child.
 
         The last entry says what a requeue repeats.
@@ -151,7 +151,7 @@ class Endings:
         step = wire.short_name(failure.source)
         err = f"{step}: {format_error(error)}" if step else format_error(error)
         code: ReasonCode = "failed"
-        last = wire.Entry(now_ms, [failure.redo])
+        last = wire.JournalEntry(now_ms, [failure.redo])
         if failure.has_undo_failed:
             code = "undo_failed"
         elif failure.needs_fork and not task.parent:
@@ -174,7 +174,7 @@ class Endings:
         )
         return self._journal.completion(self._ending("moved", change, error=error), [last])
 
-    def _restart(self, machine: Machine, value: dict[str, Any], now_ms: int) -> Completion:
+    def _restart(self, machine: WorkflowMachine, value: dict[str, Any], now_ms: int) -> Completion:
         """The progress stays until the next claim, because the sender of the last update may be about to read it."""
         of_old_run = (ZONES, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(job_state.header_of(self._task), *of_old_run)
@@ -183,6 +183,6 @@ class Endings:
         # Unread signals go into the journal. In the header, a client that may insert tasks could forge them.
         events, entries = machine.carried(), []
         while count := count_fitting(events):
-            entries.append(wire.Entry(now_ms, events[:count]))
+            entries.append(wire.JournalEntry(now_ms, events[:count]))
             events = events[count:]
         return self._journal.completion(self._ending("released", change), entries, is_restart=True)

@@ -41,7 +41,7 @@ from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.loop import OrderedTask
-from raftq.workflows.machine import Command, Decode, Machine, Restart
+from raftq.workflows.machine import Command, Decode, Restart, WorkflowMachine
 from raftq.workflows.map_budget import MapBudget
 from raftq.workflows.updates import Signal, UpdateRequest, signal_of
 
@@ -68,7 +68,7 @@ class ChildCall(NamedTuple):
 class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
     """Also silent while ``finally`` blocks run because the workflow leaves its worker."""
 
-    def __init__(self, name: str, machine: Machine) -> None:
+    def __init__(self, name: str, machine: WorkflowMachine) -> None:
         super().__init__(logging.getLogger(name))
         self._machine = machine
 
@@ -83,7 +83,7 @@ class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
 class BaseFlow:
     """What :class:`AsyncFlow` and :class:`~raftq.Flow` share: the calls that never wait."""
 
-    def __init__(self, machine: Machine, workflow: JobFunction[..., Any]) -> None:
+    def __init__(self, machine: WorkflowMachine, workflow: JobFunction[..., Any]) -> None:
         self._machine = machine
         self._workflow = workflow
         self._overrides: dict[str, Any] = {}  # fields of ``JobConfig``
@@ -495,7 +495,7 @@ class AsyncFlow(BaseFlow):
         signals: list[Signal[Any, Any]],
         timeout: Duration | None,  # noqa: ASYNC109 - a durable timer
     ) -> tuple[str, Any]:
-        """Even a timeout of 0 is a timer, which fires only after older mail."""
+        """Even a timeout of 0 is a timer, which fires only after older inbox messages."""
         self._check_caller()
         self._check_has_no_options("receive")
         if not signals:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic
 
-from raftq.wire.journal.entries import Entry, Forked, Row
+from raftq.wire.journal.entries import Forked, JournalEntry, Row
 from raftq.workflows.matching import C, is_optional
 
 
@@ -16,7 +16,7 @@ class ForkPoint(Generic[C]):
     """At the fork point, calls ``on_pass`` with its entry. ``pending`` returns the commands not yet recorded."""
 
     def __init__(
-        self, on_pass: Callable[[Entry], None], pending: Callable[[], Iterable[C]]
+        self, on_pass: Callable[[JournalEntry], None], pending: Callable[[], Iterable[C]]
     ) -> None:
         self.is_passed = False
         """Whether the body is between the fork point and ``Forked``."""
@@ -24,18 +24,18 @@ class ForkPoint(Generic[C]):
         """The commands that were pending at the fork point, if that is in the current entry."""
         self._on_pass, self._pending = on_pass, pending
         self._entries: Sequence[
-            Entry
+            JournalEntry
         ] = ()  # the rest of the journal, while the fork point is ahead
         self._missing = Counter[tuple[str, str]]()  # by kind and name, which no safe change alters
         self._recorded_patches: list[str] | None = None
 
-    def look_in(self, entries: Sequence[Entry], index: int) -> None:
+    def look_in(self, entries: Sequence[JournalEntry], index: int) -> None:
         """Call this before an entry of the journal is replayed."""
         self.asked = []
         if entries[index].fork:
             self._expect(entries[index:])
 
-    def _expect(self, entries: Sequence[Entry]) -> None:
+    def _expect(self, entries: Sequence[JournalEntry]) -> None:
         self._entries = entries
         if entries and not self.is_passed:  # otherwise that entry first ends an earlier fork's part
             rows = [row for row in entries[0].commands if not is_optional(row)]

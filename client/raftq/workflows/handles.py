@@ -39,7 +39,7 @@ _MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signa
 
 
 class _Replayable(Protocol):
-    def _check_journal(self, entries: list[wire.Entry], task: Task) -> object: ...
+    def _check_journal(self, entries: list[wire.JournalEntry], task: Task) -> object: ...
 
 
 class WorkflowHandle(Job[R_co]):

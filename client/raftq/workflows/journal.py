@@ -45,7 +45,7 @@ def count_fitting(events: Sequence[wire.Event]) -> int:
     return len(events)
 
 
-async def read_journal(client: AsyncClient, id_: str) -> list[wire.Entry]:
+async def read_journal(client: AsyncClient, id_: str) -> list[wire.JournalEntry]:
     """Return the journal of a task. It is empty if the task is a plain job, or is gone."""
     try:
         texts = await _texts_from(client, id_, (await client.logs(id_, journal=0)).journal)
@@ -54,7 +54,7 @@ async def read_journal(client: AsyncClient, id_: str) -> list[wire.Entry]:
     return [wire.decode_entry(text) for text in texts]
 
 
-async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list[wire.Entry]:
+async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list[wire.JournalEntry]:
     """Return the journal of a child of ``function``. It is empty if another task has taken the id, even during the read."""
 
     async def versions() -> list[tuple[int, int]]:
@@ -80,8 +80,8 @@ async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]
 class Draft(NamedTuple):
     """An entry, how many records of the inbox it takes, its children, the changes that free their keys, and their journals."""
 
-    entry: wire.Entry
-    mail_count: int = 0
+    entry: wire.JournalEntry
+    message_count: int = 0
     inserts: Sequence[Insert] = ()
     changes: Sequence[Change] = ()
     appends: Sequence[Append] = ()
@@ -119,19 +119,21 @@ class Journal:
         self._deferred: tuple[Draft, Draft] | None = None
         self._last_text = b""  # of the last entry that this claim has appended
 
-    async def read(self) -> tuple[list[wire.Entry], list[LogRecord]]:
-        """Return the entries, and the oldest mail."""
-        texts, mail = await self._read_from(0)
+    async def read(self) -> tuple[list[wire.JournalEntry], list[LogRecord]]:
+        """Return the entries, and the oldest inbox messages."""
+        texts, messages = await self._read_from(0)
         self.size_bytes = sum(map(len, texts))
-        return [wire.decode_entry(text) for text in texts], mail
+        return [wire.decode_entry(text) for text in texts], messages
 
-    async def read_since(self, mark: Bookmark) -> tuple[list[wire.Entry], list[LogRecord]] | None:
+    async def read_since(
+        self, mark: Bookmark
+    ) -> tuple[list[wire.JournalEntry], list[LogRecord]] | None:
         """Like :meth:`read`, but begin with the marked entry. Return None if the journal does not have that one."""
-        texts, mail = await self._read_from(mark.position)
+        texts, messages = await self._read_from(mark.position)
         if self.run != mark.run or not texts or bytes(texts[0]) != mark.text:
             return None
         self.size_bytes = mark.size_bytes + sum(map(len, texts[1:]))
-        return [wire.decode_entry(text) for text in texts], mail
+        return [wire.decode_entry(text) for text in texts], messages
 
     def bookmark(self) -> Bookmark | None:
         """Return the last entry that this claim has appended or deferred, if there is one."""
@@ -162,14 +164,14 @@ class Journal:
         """Return how the stream names a step. It outlives a restart, after which the numbers begin again."""
         return f"{self._start}.{number}" if self._start else str(number)
 
-    async def read_mail(self) -> list[LogRecord]:
-        """Return the oldest mail: ``unread`` records, unless they exceed a page."""
+    async def read_inbox(self) -> list[LogRecord]:
+        """Return the oldest inbox messages: ``unread`` records, unless they exceed a page."""
         inbox = (await self._read_inbox(self._inbox_start)).inbox
         self.unread = inbox.end - inbox.start
         return inbox.records
 
     async def find_cancel(self) -> LogRecord | None:
-        """Return the cancellation among the unread mail, if there is one."""
+        """Return the cancellation among the unread inbox messages, if there is one."""
         position = self._inbox_start
         while position < self._inbox_start + self.unread:
             records = (await self._read_inbox(position)).inbox.records
@@ -192,7 +194,7 @@ class Journal:
         return await through_outages(client, lambda: client.logs(self._task.id, **positions))
 
     async def append(self, draft: Draft) -> None:
-        """Store an entry, delete the mail that it takes, and insert its children, atomically.
+        """Store an entry, delete the inbox messages that it takes, and insert its children, atomically.
 
         Raises:
             RaftqError: the node has refused the request. Only without children is a full store waited for.
@@ -207,8 +209,8 @@ class Journal:
         if error is not None:
             raise error
         self._end, self.length = self._end + 1, self.length + 1
-        self._inbox_start += draft.mail_count
-        self.unread -= draft.mail_count
+        self._inbox_start += draft.message_count
+        self.unread -= draft.message_count
         self.size_bytes += len(text)
         self._last_text = bytes(text)
 
@@ -227,15 +229,15 @@ class Journal:
                 return error
         return await self._commit(parts, 0 if draft.inserts else FULL_STORE_WAIT_S)
 
-    def _append_of(self, position: int, entry: wire.Entry | Raw) -> Append:
+    def _append_of(self, position: int, entry: wire.JournalEntry | Raw) -> Append:
         return Append(self._task.id, self._task.claims, position, entry, self.only_signals)
 
     def _parts(self, draft: Draft, text: Raw | None = None) -> Modification:
         task = self._task
-        trim = Trim(task.id, "inbox", self._inbox_start + draft.mail_count)
+        trim = Trim(task.id, "inbox", self._inbox_start + draft.message_count)
         return Modification(
             appends=[self._append_of(self._end, text or draft.entry), *draft.appends],
-            trims=[trim] if draft.mail_count else [],
+            trims=[trim] if draft.message_count else [],
             inserts=draft.inserts,
             changes=draft.changes,
         )
@@ -267,7 +269,11 @@ class Journal:
         return self._inbox_start + self.unread
 
     def completion(
-        self, ending: Completion, entries: Sequence[wire.Entry] = (), *, is_restart: bool = False
+        self,
+        ending: Completion,
+        entries: Sequence[wire.JournalEntry] = (),
+        *,
+        is_restart: bool = False,
     ) -> Completion:
         """Add the deferred entry and ``entries`` to the commit that ends the claim. A restart first empties the journal."""
         task = self._task

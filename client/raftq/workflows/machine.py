@@ -5,7 +5,7 @@ The body is given one event at a time, and runs until all its tasks wait. What i
 may have effects.
 
 Replay checks that by the time of each entry, the code has asked for exactly the commands in it, and has done what its
-notes say (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ: one that the journal lacks is
+metadata says (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ: one that the journal lacks is
 dropped, and a *placeholder* stands for one that the code lacks.
 
 A cancellation is *held* until all work that may have begun has ended, and the body has its results. Otherwise a payment
@@ -28,7 +28,7 @@ from raftq.errors import MisuseError
 from raftq.jobs.serialization.arguments import decode
 from raftq.jobs.serialization.stored_errors import load_error
 from raftq.wire.journal import entries as wire
-from raftq.wire.journal.entries import Entry, Event, Row
+from raftq.wire.journal.entries import Event, JournalEntry, Row
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
 from raftq.workflows import matching
@@ -42,13 +42,13 @@ from raftq.workflows.signal_types import name_of_type
 from raftq.workflows.updates import Replies, size_of
 
 _IDS_PER_EVENT: Final = 100  # which keeps it about as small as the largest signal
-_MAX_AWAITED: Final = 100  # signals that an entry notes
-_MAX_DROPPED: Final = 20  # signals whose errors an entry notes
+_MAX_AWAITED: Final = 100  # signals in an entry's metadata
+_MAX_DROPPED: Final = 20  # signals whose errors are in an entry's metadata
 _MAX_REASON_CHARS: Final = 300  # of such an error
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
 
 Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
-Body: TypeAlias = Callable[["Machine", wire.Start], Callable[[], Awaitable[Any]]]
+Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
 """Decodes the arguments, or raises CodeChanged. Returns a function that begins the body."""
 
 
@@ -77,7 +77,7 @@ class Failure(NamedTuple):
 
 
 class TakenSignal(NamedTuple):
-    """A signal that a receive has taken. ``number`` names it in the notes, and ``arrival`` is a ``loop.runs``."""
+    """A signal that a receive has taken. ``number`` names it in the metadata, and ``arrival`` is a ``loop.runs``."""
 
     signal: wire.Signal
     number: str
@@ -108,7 +108,7 @@ class Command(OrderedFuture):
     undoing: "Command | None" = None  # its compensation, once that was asked for
 
     def __init__(
-        self, machine: "Machine", row: Row, action: Any = None, decode: Decode | None = None
+        self, machine: "WorkflowMachine", row: Row, action: Any = None, decode: Decode | None = None
     ) -> None:
         super().__init__(machine.loop, is_optional=is_optional(row))
         machine.loop.check_open()
@@ -131,7 +131,7 @@ class Command(OrderedFuture):
         return super().cancel(msg)
 
 
-class Machine:
+class WorkflowMachine:
     """The state of one workflow. Close it after use."""
 
     started_ms = 0  # when this task began the body
@@ -148,16 +148,16 @@ class Machine:
         self.open: dict[int, Command] = {}
         self.cancelled_timers: list[int] = []  # since the last entry
         self.discarded: list[int] = []  # the steps whose output the runner has yet to mark as void
-        # For the notes of the next entry.
+        # For the metadata of the next entry.
         self.read_signals: dict[str, str] = {}  # why each was dropped, or ""
         self._new_patches: list[str] = []
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
-        self._noted_waiting: list[list[str]] = []  # the last ``Entry.waiting``
+        self._noted_waiting: list[list[str]] = []  # the last ``JournalEntry.waiting``
         self.fork_point = ForkPoint[Command](self._become_fork, lambda: self.pending)
         self.predecessors: list[str] = []  # if it is a fork
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
-        self.entries: list[Entry] = []  # the journal; a replay has reached ``entry_count``
+        self.entries: list[JournalEntry] = []  # the journal; a replay has reached ``entry_count``
         self.entry_count = self.event_count = self.command_count = 0
         self.payload_bytes = 0  # of the results, signals and replies so far
         self._body = body
@@ -196,14 +196,16 @@ class Machine:
         # With the digests of their values. The one that was read or answered last comes last.
         self._signal_ids: dict[str, str] = {}
         self._signals_taken = Counter[str]()  # by name
-        self._recorded_signals: dict[str, object] = {}  # ``Entry.read`` of the replayed journal
+        self._recorded_signals: dict[
+            str, object
+        ] = {}  # ``JournalEntry.read`` of the replayed journal
         self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
         self._dropped_ids: set[str] = set()
         self._backlog = SignalBacklog()
 
     # --- for the runner -------------------------------------------------------------------------
 
-    def replay(self, entries: Sequence[Entry]) -> None:
+    def replay(self, entries: Sequence[JournalEntry]) -> None:
         """Rebuild the state from a journal, or from the rest after this machine's own last entry. Raises CodeChanged."""
         self.entries += entries
         entries, superseded, undecided = for_replay(entries)
@@ -227,9 +229,9 @@ class Machine:
         self.is_replaying, self._recorded_patches = False, None
         self._drop_placeholders()
 
-    def _replay_commands(self, entry: Entry, *, is_superseded: bool) -> None:
-        """Open the commands of an entry whose events the body has seen, and compare the code with its notes."""
-        replayed = self.with_notes(Entry(entry.time))
+    def _replay_commands(self, entry: JournalEntry, *, is_superseded: bool) -> None:
+        """Open the commands of an entry whose events the body has seen, and compare the code with its metadata."""
+        replayed = self.with_metadata(JournalEntry(entry.time))
         has_all_timers = not is_superseded and len(entry.commands) < wire.MAX_ENTRY_COMMANDS
         timers = matching.timers_for(entry, self.pending, has_all_timers=has_all_timers)
         for index, row in enumerate(entry.commands):
@@ -252,7 +254,7 @@ class Machine:
         if what := difference(entry, replayed, self._describe_state, asks_for_more=asks_for_more):
             where = f"step {self.command_count}" if self.command_count else "its start"
             raise CodeChanged(f"at {where}, the workflow {what}")
-        self._clear_notes()
+        self._clear_metadata()
 
     def _command_for(self, row: Row) -> Command:
         command = None if row.kind == "timer" else matching.command_for(row, self.pending)
@@ -306,7 +308,7 @@ class Machine:
         )
         return [command for command in self.pending if not is_held or command.kind == "timer"]
 
-    def with_notes(self, entry: Entry) -> Entry:
+    def with_metadata(self, entry: JournalEntry) -> JournalEntry:
         """Add to an entry what the body has done since the last one, apart from its commands."""
         waiting = (it for it in self._new_receivers if it in self.receivers)
         entry.awaited = [name for it in waiting for name in self.receivers[it]]
@@ -335,7 +337,7 @@ class Machine:
         )
         return [list(names[: wire.MAX_NOTED_NAMES]) for names in distinct]
 
-    def record(self, commands: Sequence[Command], entry: Entry) -> None:
+    def record(self, commands: Sequence[Command], entry: JournalEntry) -> None:
         """Open the commands of an entry that has just been stored."""
         self.entries.append(entry)
         self.replies.note_stored(entry.replies)
@@ -344,7 +346,7 @@ class Machine:
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         self._noted_waiting = self._receiving()
         self._note_held(self._changes_of_held())
-        self._clear_notes()
+        self._clear_metadata()
 
     def accepted_signals(self) -> tuple[str, ...] | None:
         """Return the names of the signals that the journal has room for, or None for all."""
@@ -396,7 +398,7 @@ class Machine:
         command.at = row.arguments if row.kind == "timer" else 0
         self._last_asked_at = max(self._last_asked_at, command.asked_at)
 
-    def _clear_notes(self) -> None:
+    def _clear_metadata(self) -> None:
         self._new_patches, self._new_receivers, self._new_maps, self.read_signals = [], [], {}, {}
 
     def _describe_state(self) -> str:
@@ -519,7 +521,7 @@ class Machine:
             self._random = Random(self._seed)  # noqa: S311 - it has to be repeatable
         return self._random
 
-    def _become_fork(self, entry: Entry) -> None:
+    def _become_fork(self, entry: JournalEntry) -> None:
         self._seed, self.id = entry.fork, entry.fork_id
         if self._random is not None:  # the body may hold on to it
             self._random.seed(self._seed)
@@ -899,8 +901,8 @@ class Machine:
             command.cancel()
 
 
-_HANDLERS: Final[dict[type[Event], Callable[[Machine, Any], None]]] = {
-    kind: getattr(Machine, f"_on_{kind.__name__.lower()}") for kind in Event.__args__
+_HANDLERS: Final[dict[type[Event], Callable[[WorkflowMachine, Any], None]]] = {
+    kind: getattr(WorkflowMachine, f"_on_{kind.__name__.lower()}") for kind in Event.__args__
 }
 
 

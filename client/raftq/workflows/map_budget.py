@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from raftq.wire.journal.entries import MAX_JOURNAL_BYTES
 from raftq.worker.exceptions import Reject
-from raftq.workflows.machine import Command, Machine
+from raftq.workflows.machine import Command, WorkflowMachine
 
 CHILD_BYTES: Final = 120  # the least that a child takes of the journal, besides its result
 # No prediction is made from fewer results than this, unless they already have that many bytes.
@@ -16,7 +16,7 @@ SAMPLE_BYTES: Final = 2**20
 class MapBudget:
     """The room in the journal for the results of ``count`` children."""
 
-    def __init__(self, machine: Machine, count: int) -> None:
+    def __init__(self, machine: WorkflowMachine, count: int) -> None:
         self._machine, self._count = machine, count
         self._free_bytes = MAX_JOURNAL_BYTES - machine.payload_bytes
         self._results = self._bytes = 0

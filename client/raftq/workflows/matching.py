@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from raftq.wire.journal.entries import Entry, Row
+from raftq.wire.journal.entries import JournalEntry, Row
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.values import outlines_match
 
@@ -46,7 +46,7 @@ def command_for(row: Row, pending: Iterable[C]) -> C | None:
     return similar
 
 
-def timers_for(entry: Entry, pending: Iterable[C], *, has_all_timers: bool) -> dict[int, C]:
+def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: bool) -> dict[int, C]:
     """Return the timers for an entry's rows, by index. Raises CodeChanged rather than risk swapping two."""
     purposes: dict[tuple[str, str], dict[int, int]] = {}
     for index, row in enumerate(entry.commands):

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftq.wire.journal.entries import MAX_JOURNAL_BYTES
 from raftq.workflows.journal import Bookmark
-from raftq.workflows.machine import Machine
+from raftq.workflows.machine import WorkflowMachine
 
 MIN_EVENTS: Final = 100  # fewer replay in a few milliseconds
 KEEP_S: Final = 60.0
@@ -23,7 +23,7 @@ MAX_BYTES: Final = 2 * MAX_JOURNAL_BYTES  # of their journals
 class Cached(NamedTuple):
     """A machine, and the last entry that it has seen."""
 
-    machine: Machine
+    machine: WorkflowMachine
     bookmark: Bookmark
     expiry: asyncio.TimerHandle
 
@@ -34,7 +34,7 @@ class ReplayCache:
     def __init__(self) -> None:
         self._cached: dict[str, Cached] = {}  # oldest first
 
-    def put(self, id_: str, machine: Machine, bookmark: Bookmark) -> bool:
+    def put(self, id_: str, machine: WorkflowMachine, bookmark: Bookmark) -> bool:
         """Keep a machine, and close it later. Return False if it is not worth keeping."""
         if machine.event_count < MIN_EVENTS or machine.is_deadlocked():
             return False

@@ -43,7 +43,7 @@ from raftq.workflows.attempts import Attempt, StepEnvironment
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
 from raftq.workflows.journal import Draft, Journal, count_fitting, read_ended_child
-from raftq.workflows.machine import CHILD_KINDS, Body, Command, Machine
+from raftq.workflows.machine import CHILD_KINDS, Body, Command, WorkflowMachine
 from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.values import to_raw
 
@@ -77,7 +77,7 @@ class TimedEvent(NamedTuple):
 
     at: int
     event: wire.Event
-    is_mail: bool = False
+    is_message: bool = False
 
 
 class Runner:
@@ -89,7 +89,7 @@ class Runner:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = read_header(task.value)
         keep_ms = job_state.keep_ms_of(task, program.function._config.keep_ms) or 0
-        self._machine = Machine(program.body, task.id, task.key)
+        self._machine = WorkflowMachine(program.body, task.id, task.key)
         self._journal = Journal(services, task)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
@@ -98,7 +98,7 @@ class Runner:
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()
         self._events: list[TimedEvent] = []  # of this worker, which no entry has yet
-        self._first_mail: list[LogRecord] | None = None  # which came with the journal
+        self._first_messages: list[LogRecord] | None = None  # which came with the journal
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._is_cached = False  # whether the machine outlives this claim
         self._refusal = ""  # why children are still pending
@@ -120,7 +120,7 @@ class Runner:
         estimate = round(self._clock_offset_ms + self._services.client.clock.monotonic() * 1_000)
         return max(estimate, self._min_now_ms, self._machine.loop.now_ms)
 
-    def notice_mail(self) -> None:
+    def notice_inbox(self) -> None:
         """Read the inbox in the next turn."""
         self._poll_at_s = 0.0
         self._wakeup.set()
@@ -137,7 +137,7 @@ class Runner:
             # The body's log records do not count the attempts of its steps.
             running_task.set(msgspec.structs.replace(self._task, attempt=0))
         self._poll_at_s = self._report_at_s = self._loop.time() + POLL_S
-        entries, self._first_mail = await self._use_cache() or await self._journal.read()
+        entries, self._first_messages = await self._use_cache() or await self._journal.read()
         try:
             if successor := self._header.successor:  # someone has moved it back
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
@@ -174,8 +174,8 @@ class Runner:
                 Limit(self._task.id, self._task.claims, timeout_s, "body"), method, *args
             )
 
-    async def _use_cache(self) -> tuple[list[wire.Entry], list[LogRecord]] | None:
-        """Take over the machine of an earlier claim if possible. Return its last entry, the later ones, and the mail."""
+    async def _use_cache(self) -> tuple[list[wire.JournalEntry], list[LogRecord]] | None:
+        """Take over the machine of an earlier claim if possible. Return its last entry, the later ones, and the inbox."""
         if (cached := self._program.cache.take(self._task.id)) is None:
             return None
         try:
@@ -264,27 +264,27 @@ class Runner:
         while True:
             self._wakeup.clear()
             now_ms, events = await self._collect()
-            mail_count = sum(each.is_mail for each in events)
+            message_count = sum(each.is_message for each in events)
             fed = self._feed(now_ms, self._within_limits(now_ms, events))
             await self._discard_output()
             self._journal.only_signals = machine.accepted_signals()
-            expects_mail = self._expects_mail(mail_count)
-            if fed and not expects_mail and self._is_last_entry(now_ms):
-                self._defer(now_ms, fed, mail_count)
+            expects_messages = self._expects_messages(message_count)
+            if fed and not expects_messages and self._is_last_entry(now_ms):
+                self._defer(now_ms, fed, message_count)
                 return self._end_claim()
-            has_appended = await self._append(now_ms, fed, mail_count)
+            has_appended = await self._append(now_ms, fed, message_count)
             if self._interruption is not None:
                 raise self._interruption
             if self._has_recovered_from_crashes():
                 raise Snooze(0)  # resets the count, so that the workflow no longer runs alone
             await self._begin_work()
             self._report()
-            if expects_mail and not context.is_worker_stopping:
+            if expects_messages and not context.is_worker_stopping:
                 self._poll_at_s = 0.0
             elif self._events or (has_appended and self._has_more_to_store()):
                 continue
             elif self._attempts:
-                poll = self._loop.call_later(self._poll_at_s - self._loop.time(), self.notice_mail)
+                poll = self._loop.call_later(self._poll_at_s - self._loop.time(), self.notice_inbox)
                 try:
                     await self._wakeup.wait()
                 finally:
@@ -310,11 +310,11 @@ class Runner:
         machine = self._machine
         return bool(machine.replies.unstored or (not self._refusal and machine.recordable()))
 
-    def _expects_mail(self, mail_count: int) -> bool:
-        """Return whether more mail is there, or is likely while children end quickly. A read costs less than a replay."""
+    def _expects_messages(self, message_count: int) -> bool:
+        """Return whether the inbox has more messages, or soon will while children end quickly. A read costs less than a replay."""
         kinds = (command.kind for command in self._machine.open.values())
-        is_busy = mail_count > 1 and any(kind in CHILD_KINDS for kind in kinds)
-        return is_busy or self._journal.unread > mail_count
+        is_busy = message_count > 1 and any(kind in CHILD_KINDS for kind in kinds)
+        return is_busy or self._journal.unread > message_count
 
     def _is_last_entry(self, now_ms: int) -> bool:
         """Return whether nothing is left to do on this worker once the events that were just fed are stored."""
@@ -356,7 +356,7 @@ class Runner:
             self._progress = self._endings.progress = self._machine.progress
         return has_changed
 
-    def _value_for(self, entry: wire.Entry) -> object:
+    def _value_for(self, entry: wire.JournalEntry) -> object:
         """Return the task's new value if the entry consumes or answers a signal, whose sender may read the progress."""
         is_awaited = entry.read or entry.held or entry.replies
         if is_awaited and (self._note_progress() or self._endings.progress):
@@ -405,10 +405,10 @@ class Runner:
         """Return the time of the next entry, and its events in the order of the cluster's clock."""
         now_ms = self._now_ms()
         events: list[TimedEvent] = []
-        if (mail := await self._read_mail(now_ms)) is not None:
-            events = self._events_of(mail)
+        if (messages := await self._read_inbox(now_ms)) is not None:
+            events = self._events_of(messages)
             now_ms = max(now_ms, events[-1].at) if events else now_ms
-            complete_ms = events[-1].at - 1 if len(mail) < self._journal.unread else now_ms
+            complete_ms = events[-1].at - 1 if len(messages) < self._journal.unread else now_ms
             timers = self._due_timers(complete_ms)
             events += [TimedEvent(timer.at, wire.Done(timer.number)) for timer in timers]
         own, self._events = self._events, []
@@ -416,29 +416,31 @@ class Runner:
         if len(events) > 1:
             events.sort(key=lambda each: each.at)
             count = count_fitting([each.event for each in events])
-            if left := {id(each) for each in events[count:]}:  # mail and timers are collected again
+            if left := {
+                id(each) for each in events[count:]
+            }:  # messages and timers are collected again
                 self._events = [each for each in own if id(each) in left]
                 del events[count:]
         return now_ms, events
 
-    async def _read_mail(self, now_ms: int) -> list[LogRecord] | None:
-        """Return the oldest mail, or None if no read is due. No timer fires before the mail that is older was read."""
-        mail, self._first_mail = self._first_mail, None
-        read_ms = -1 if mail is None else self._task.modified
+    async def _read_inbox(self, now_ms: int) -> list[LogRecord] | None:
+        """Return the oldest inbox messages, or None if no read is due. No timer fires before older messages were read."""
+        messages, self._first_messages = self._first_messages, None
+        read_ms = -1 if messages is None else self._task.modified
         is_timer_due = any(timer.at > read_ms for timer in self._due_timers(now_ms))
         if not (is_timer_due or self._loop.time() >= self._poll_at_s):
-            return mail
+            return messages
         self._poll_at_s = self._loop.time() + self._poll_s
-        return await self._journal.read_mail()
+        return await self._journal.read_inbox()
 
-    def _events_of(self, mail: Sequence[LogRecord]) -> list[TimedEvent]:
+    def _events_of(self, messages: Sequence[LogRecord]) -> list[TimedEvent]:
         """The outcome of a child that no command waits for, as after a restart, gets the number 0.
 
-        Times never decrease, even after a move to a shard whose clock is behind, because an entry takes the oldest mail.
+        Times never decrease, even after a move to a shard whose clock is behind, because an entry takes the oldest messages.
         """
-        commands = {it.row.child: it for it in self._machine.open.values()} if mail else {}
+        commands = {it.row.child: it for it in self._machine.open.values()} if messages else {}
         events, at = [], 0
-        for record in mail:
+        for record in messages:
             at = max(at, record.at)
             event: wire.Event
             if record.type == "outcome":
@@ -449,7 +451,7 @@ class Runner:
                 event = wire.Cancel(record.sender, record.text, record.at if is_idle else 0)
             else:
                 event = signals.event_of(record)
-            events.append(TimedEvent(at, event, is_mail=True))
+            events.append(TimedEvent(at, event, is_message=True))
         return events
 
     def _feed(self, now_ms: int, events: Sequence[TimedEvent]) -> list[wire.Event]:
@@ -468,7 +470,7 @@ class Runner:
 
     # --- entries --------------------------------------------------------------------------------
 
-    async def _append(self, now_ms: int, fed: list[wire.Event], mail_count: int) -> bool:
+    async def _append(self, now_ms: int, fed: list[wire.Event], message_count: int) -> bool:
         """Store the events with the commands that may begin. Return False if there was nothing."""
         max_children, self._refusal = MAX_ENTRY_COMMANDS, ""
         # For a child whose key is in use: the change that frees the key, or None if there is none.
@@ -478,7 +480,7 @@ class Runner:
             if postponed := set(self._postponed_steps()):
                 commands = [command for command in commands if command not in postponed]
             commands = _limited(commands, max_children)
-            if not (fed or mail_count or commands or self._machine.replies.unstored):
+            if not (fed or message_count or commands or self._machine.replies.unstored):
                 return False
             inserts = self._inserts_of(commands, conflicts)
             copies = await self._copy_journals(inserts)
@@ -488,7 +490,7 @@ class Runner:
                 await self._journal.append(
                     Draft(
                         entry,
-                        mail_count,
+                        message_count,
                         [*inserts.values()],
                         changes,
                         copies,
@@ -528,15 +530,15 @@ class Runner:
                 del inserts[command]
         return copies
 
-    def _defer(self, now_ms: int, fed: list[wire.Event], mail_count: int) -> None:
+    def _defer(self, now_ms: int, fed: list[wire.Event], message_count: int) -> None:
         """Leave the last entry to the commit that ends the claim."""
         commands, self._refusal = self._machine.recordable(), ""
         inserts = self._inserts_of(commands, {})
         entry = self._entry(now_ms, fed, commands, inserts)
         childless = self._entry(now_ms, fed, _limited(commands, 0), {}) if inserts else entry
-        draft = Draft(entry, mail_count, [*inserts.values()])
+        draft = Draft(entry, message_count, [*inserts.values()])
         self._journal.defer(
-            draft, fallback=Draft(childless, mail_count, value=self._value_for(entry))
+            draft, fallback=Draft(childless, message_count, value=self._value_for(entry))
         )
         self._record(commands, entry)
 
@@ -587,7 +589,7 @@ class Runner:
         events: list[wire.Event],
         commands: Sequence[Command],
         inserts: dict[Command, Insert],
-    ) -> wire.Entry:
+    ) -> wire.JournalEntry:
         rows = [
             command.row
             if command.kind not in _INSERTING_KINDS
@@ -596,11 +598,11 @@ class Runner:
             )
             for command in commands
         ]
-        entry = wire.Entry(now_ms, events, rows, worker=self._worker_name)
+        entry = wire.JournalEntry(now_ms, events, rows, worker=self._worker_name)
         entry.is_partial = len(commands) < len(self._machine.recordable())
-        return self._machine.with_notes(entry)
+        return self._machine.with_metadata(entry)
 
-    def _record(self, commands: Sequence[Command], entry: wire.Entry) -> None:
+    def _record(self, commands: Sequence[Command], entry: wire.JournalEntry) -> None:
         for number, reason in self._machine.read_signals.items():
             if reason:
                 text, name = "task %s of %s has dropped the signal %s: %s", number.partition(" ")[2]

@@ -12,19 +12,19 @@ from raftq.jobs import job_state
 from raftq.model.tasks import Task
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import MAX_LISTED
-from raftq.workflows.machine import CHILD_KINDS, Command, Machine
+from raftq.workflows.machine import CHILD_KINDS, Command, WorkflowMachine
 from raftq.workflows.signal_types import describe_types
 
 _MAX_STEPS: Final = 10  # distinct names in a status
 _MAX_NAME_CHARS: Final = 200  # of each
 
 
-def failing_steps(machine: Machine) -> list[Command]:
+def failing_steps(machine: WorkflowMachine) -> list[Command]:
     """Return the open steps that have failed at least once."""
     return [command for command in machine.open.values() if command.failures]
 
 
-def waits_of(machine: Machine, now_ms: int, *, is_held: bool) -> wire.Waits:
+def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Waits:
     """Return the status of a workflow. ``is_held`` says that its worker keeps it, and runs the steps that are due."""
     commands, counts = machine.open.values(), machine.children
     steps = [it for it in commands if it.kind == "step" and not it.failures]
@@ -60,7 +60,7 @@ def fields_of(waits: wire.Waits) -> dict[str, Any]:
     return {"status": waits, "err": err, "reason_code": "step_failed"}
 
 
-def requeued_steps(machine: Machine, task: Task, last: wire.Waits) -> list[Command]:
+def requeued_steps(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list[Command]:
     """Return the failing steps if an operator has requeued the task since its status ``last`` was stored.
 
     Only a requeue clears both the error and the count. If the step has run since, it has another time.

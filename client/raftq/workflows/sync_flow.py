@@ -17,7 +17,7 @@ from raftq.jobs.functions import JobFunction
 from raftq.wire.durations import Duration
 from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
 from raftq.workflows.loop import OrderedFuture
-from raftq.workflows.machine import Machine
+from raftq.workflows.machine import WorkflowMachine
 from raftq.workflows.updates import Signal, UpdateRequest
 
 P = ParamSpec("P")
@@ -30,7 +30,7 @@ MAX_REFUSALS: Final = 100  # after a release; then a body that catches everythin
 class BodyThread:
     """Runs a ``def`` body as if it were a coroutine."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: WorkflowMachine) -> None:
         self._machine = machine
         self._thread: threading.Thread | None = None
         # To the loop: a function to call there, or None and the body's outcome. Back: a result and an error.
@@ -98,7 +98,9 @@ class Flow(BaseFlow):
     If the workflow is cancelled, the current call raises ``asyncio.CancelledError``.
     """
 
-    def __init__(self, machine: Machine, workflow: JobFunction[..., Any], body: BodyThread) -> None:
+    def __init__(
+        self, machine: WorkflowMachine, workflow: JobFunction[..., Any], body: BodyThread
+    ) -> None:
         super().__init__(machine, workflow)
         self._body = body
 

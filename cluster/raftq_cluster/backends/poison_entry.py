@@ -44,7 +44,7 @@ class PoisonEntryError(Exception):
         )
 
 
-class Entry(NamedTuple):
+class PoisonEntry(NamedTuple):
     """A log entry for the state machine, with the arguments of ``Machine.apply``."""
 
     log_index: int
@@ -79,7 +79,7 @@ class Recovery:
         self.frozen_from: int | None = None  # the first entry that does not advance the log time
         self.stopped_at: int | None = None  # the first entry that is not in the state
 
-    def replay(self, machine: Machine, entries: Iterable[Entry]) -> bool:
+    def replay(self, machine: Machine, entries: Iterable[PoisonEntry]) -> bool:
         """Apply the entries after a snapshot. Return False if one raised: then ``machine`` must be discarded.
 
         Raises:
@@ -100,11 +100,11 @@ class Recovery:
             )
         return True
 
-    def _time_of(self, entry: Entry) -> int:
+    def _time_of(self, entry: PoisonEntry) -> int:
         is_frozen = self.frozen_from is not None and entry.log_index >= self.frozen_from
         return 0 if is_frozen else entry.now_ms  # the log time never goes back
 
-    def _apply_whole(self, machine: Machine, entry: Entry) -> bool:
+    def _apply_whole(self, machine: Machine, entry: PoisonEntry) -> bool:
         index, _, seed, segments = entry
         unread = () if self._builds_rows else range(len(segments))
         try:
@@ -122,7 +122,7 @@ class Recovery:
         self._report_marks(machine, applied.history)
         return True
 
-    def _apply_split(self, machine: Machine, entry: Entry) -> bool:
+    def _apply_split(self, machine: Machine, entry: PoisonEntry) -> bool:
         index = entry.log_index
         machine.index, machine.prng.state = index, entry.seed
         try:
@@ -167,7 +167,7 @@ class Recovery:
             ) from error
 
 
-def _single_operations(entry: Entry) -> Iterator[Operation]:
+def _single_operations(entry: PoisonEntry) -> Iterator[Operation]:
     """Yield the operations of an entry. Tasks from SQL transactions get one each, because they are all acknowledged."""
     for segment in entry.segments:
         for operation in segment:

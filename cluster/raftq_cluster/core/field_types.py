@@ -67,7 +67,9 @@ class OptionalFields(NamedTuple):
     moved_at: Moment = 0  # when the task was last moved into an SQS queue; see ``handlers/expiry``
     # The cause, for programs, of ``cancelled``, or else of the task's ``err``. It is set and cleared with that text.
     reason_code: ReasonCode = ""
-    suspended: bool = False  # whether mail ends the task's delay; see ``handlers/mail``
+    suspended: bool = (
+        False  # whether an inbox message ends the task's delay; see ``handlers/inbox``
+    )
     parent: str = ""  # the id of the workflow that has inserted it; see ``handlers/parents``
     parent_stamp: Moment = 0  # that task's ``stamp``, until it has got the outcome; then 0
     stamp: Moment = 0  # tells a task that has had children from other tasks with its id

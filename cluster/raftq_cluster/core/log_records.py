@@ -19,7 +19,7 @@ JOURNAL: Final = "journal"
 INBOX: Final = "inbox"
 STREAM: Final = "stream"
 
-# The types of records. Those of an inbox are called mail.
+# The types of records. Those of an inbox are its messages.
 ENTRY: Final = "entry"
 SIGNAL: Final = "signal"
 CANCEL: Final = "cancel"
@@ -34,7 +34,7 @@ _HEAD: Final = Struct("<BqI")
 _LENGTHS: Final = Struct("<5I")
 ENTRY_BYTES: Final = _HEAD.size
 """The size of an entry without its value."""
-MAIL_BYTES: Final = _HEAD.size + _LENGTHS.size
+MESSAGE_BYTES: Final = _HEAD.size + _LENGTHS.size
 """The size of any other record without its value and its strings."""
 
 

@@ -42,7 +42,7 @@ VERSION: Final = "version"
 CLAIMED: Final = "claimed"
 POSITION: Final = "position"  # an append is not at the end of the log, or a trim is beyond it
 CANCELLED: Final = "cancelled"  # the task was cancelled before its first append
-UNREAD_MAIL: Final = "unread_mail"  # the inbox does not end at ``seen``
+UNREAD_MESSAGES: Final = "unread_messages"  # the inbox does not end at ``seen``
 
 STORE_FULL: Final = "store_full"  # a ``Refused.code``
 

@@ -58,7 +58,7 @@ class Ceilings(NamedTuple):
     prefixes: Sequence[str] | None = None
 
 
-class Header(NamedTuple):
+class RequestHeader(NamedTuple):
     """The context of a request.
 
     Attributes:
@@ -86,4 +86,4 @@ class Header(NamedTuple):
         return self.token.startswith(UNLIMITED)
 
 
-HeaderTuple: TypeAlias = Header | tuple[()]
+HeaderTuple: TypeAlias = RequestHeader | tuple[()]

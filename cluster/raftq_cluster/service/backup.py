@@ -19,9 +19,9 @@ from typing import IO, Any, Final
 from raftq.wire.export_file import (
     FORMAT,
     ExportFileError,
+    ExportHeader,
     Footer,
     Frame,
-    Header,
     Part,
     Reader,
     RecordCounts,
@@ -84,10 +84,10 @@ async def export_file(
         await records.aclose()  # type: ignore[attr-defined] # ``export`` is a generator
 
 
-def _header(backend: Backend, head: Record, shard: str, shards: Sequence[str]) -> Header:
+def _header(backend: Backend, head: Record, shard: str, shards: Sequence[str]) -> ExportHeader:
     _kind, records_version, index, now_ms, seq, _chain = head
     status = backend.status()
-    return Header(
+    return ExportHeader(
         format=FORMAT,
         records=records_version,
         id=secrets.token_hex(_ID_BYTES),
@@ -136,7 +136,7 @@ class IncomingFile:
         self.seq = 0  # the last insertion number of the exporting store
         self._footer: Footer | None = None  # of the section that is imported
 
-    async def open(self) -> Header:
+    async def open(self) -> ExportHeader:
         """Read up to the header of the section that belongs to this node's shard.
 
         Raises:
@@ -171,8 +171,8 @@ class IncomingFile:
         self.id, self.seq = frame.id, frame.seq
         return frame
 
-    async def _next_header(self) -> Header:
-        while not isinstance(frame := await self._read_frame(), Header):
+    async def _next_header(self) -> ExportHeader:
+        while not isinstance(frame := await self._read_frame(), ExportHeader):
             if frame is None:
                 self._check_complete()
                 raise _bad_request("the file lacks a section that its header lists")

@@ -110,7 +110,7 @@ async def test_sweep_survives_restart(durable: Subject) -> None:
 
 async def test_lease_bounds_survive_restart(durable: Subject) -> None:
     bounded = op.Configure(
-        op.CONFIGURE, op.Header("k", b"m"), "/q*", "fifo", None, None, 5_000, 9_000, 7
+        op.CONFIGURE, op.RequestHeader("k", b"m"), "/q*", "fifo", None, None, 5_000, 9_000, 7
     )
     await durable.do(bounded)
     await durable.restart()

@@ -352,7 +352,7 @@ async def test_import_keeps_docs_and_locks(source: str, target: str) -> None:
         docs = [doc(f"d{number}", f"k{number % 3}", value=b"%d" % number) for number in range(300)]
         await one.do(transact(doc_inserts=docs))
         claim_set = op.ClaimDocs(
-            op.CLAIM_DOCS, op.Header("c", b"m"), "w1", (op.SetClaim("/ns", "k1"), op.SetClaim("/ns", "none")),
+            op.CLAIM_DOCS, op.RequestHeader("c", b"m"), "w1", (op.SetClaim("/ns", "k1"), op.SetClaim("/ns", "none")),
             60_000, ("", 0, ""),
         )  # fmt: skip
         held = await one.do(claim_set)

@@ -63,12 +63,12 @@ async def test_journal_is_appended_once_read_in_pages_and_trimmed(cluster, clien
 async def test_logs_waits_for_a_record_of_the_given_log_or_for_the_end(cluster, client):
     task, reader = await started(client), cluster.client("you")
     for_entry = asyncio.create_task(reader.logs(task.id, journal=1, wait="1m"))
-    for_mail = asyncio.create_task(reader.logs(task.id, inbox=0, wait="1m"))
+    for_message = asyncio.create_task(reader.logs(task.id, inbox=0, wait="1m"))
     await reader.time()
     await client.modify(appends=[Append(task.id, 1, 1, "next")])
     assert values((await for_entry).journal) == ["next"]
     await client.modify(changes=[task.change(queue=f"{task.queue}/err", delay=0, err="no")])
-    assert (await for_mail).ended_as == "failed"
+    assert (await for_message).ended_as == "failed"
 
 
 async def test_post_wakes_a_suspended_workflow_once(cluster, client):
@@ -83,10 +83,15 @@ async def test_post_wakes_a_suspended_workflow_once(cluster, client):
         await sender.modify(posts=[Post("other", id=task.id)], idempotency_key="k")
     (task,) = await client.claim(task.queue)
     logs = await client.logs(task.id, inbox=0)
-    (mail,) = logs.inbox.records
-    assert (mail.type, mail.name, mail.id, mail.sender) == ("signal", "paid", "s", "you")
+    (message,) = logs.inbox.records
+    assert (message.type, message.name, message.id, message.sender) == (
+        "signal",
+        "paid",
+        "s",
+        "you",
+    )
     assert (values(logs.inbox), json.decode(logs.status)) == ([[20]], {"waits": "paid"})
-    assert await failed(client, deletes=[task.delete(seen=0)]) == [("delete", "unread_mail")]
+    assert await failed(client, deletes=[task.delete(seen=0)]) == [("delete", "unread_messages")]
     await client.modify(changes=[task.change(queue=f"{task.queue}/done/gc=0", delay="1h", seen=1)])
     assert not (await sender.modify(posts=[post])).posted[0].accepted
     with pytest.raises(NotFound):

@@ -14,7 +14,15 @@ from tests.support.in_process.http_node import Answer, Node, Peer, request, serv
 from tests.support.state_machine import moves
 from tests.support.state_machine.task_table import claim, configure, modify
 
-from raftq.wire.export_file import MEDIA_TYPE, Footer, Frame, Header, Reader, RecordCounts, Writer
+from raftq.wire.export_file import (
+    MEDIA_TYPE,
+    ExportHeader,
+    Footer,
+    Frame,
+    Reader,
+    RecordCounts,
+    Writer,
+)
 from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.snapshots.snapshot import DOC, DOC_SET, QUEUE, READY, VERSION
@@ -95,7 +103,7 @@ def file_of(
 ) -> bytes:
     """A forged file with valid checksums."""
     writer = Writer()
-    header = Header(format=2, records=records, id=id_, version="0.0", seq=seq)
+    header = ExportHeader(format=2, records=records, id=id_, version="0.0", seq=seq)
     pieces = [writer.header(header)]
     pieces += [writer.part(encode_chunk(part)) for part in parts]
     return b"".join([*pieces, writer.footer(RecordCounts(), digest)])
@@ -109,7 +117,7 @@ async def test_backup_is_complete_and_importable() -> None:
         await fill(one)
         data = await backup(one)
         header, *parts, footer = frames(data)
-        assert isinstance(header, Header)
+        assert isinstance(header, ExportHeader)
         assert isinstance(footer, Footer)
         assert (header.records, footer.counts.tasks, footer.parts) == (VERSION, 600, len(parts))
         taken = await put_in(other, data)

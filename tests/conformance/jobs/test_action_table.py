@@ -199,7 +199,7 @@ async def prepare(worker: AsyncClient, cell: Cell) -> Task:
             "cancelled": held.change(delay=0, cancel="why"),
             FINISHED: held.change(queue=f"{cell.queue}/done/gc=0", delay="1h"),
         }[cell.state]
-        entry = journal.Entry(held.modified, [journal.Start(Raw(b"{}"), "seed")])
+        entry = journal.JournalEntry(held.modified, [journal.Start(Raw(b"{}"), "seed")])
         appends = [Append(held.id, held.claims, 0, entry)] if cell.kind == "workflow" else []
         await worker.modify(changes=[change], appends=appends)
     return await worker.task(cell.id)

@@ -6,9 +6,9 @@ from typing import Final
 from raftq.wire.export_file import (
     MAGIC,
     ExportFileError,
+    ExportHeader,
     Footer,
     Frame,
-    Header,
     Part,
     Reader,
     RecordCounts,
@@ -18,7 +18,9 @@ from raftq.wire.export_file import (
 )
 from tests.fuzz.source import Source, damaged
 
-HEADER: Final = Header(format=2, records=3, id="0" * 32, made_at=5, version="1", backend="raft")
+HEADER: Final = ExportHeader(
+    format=2, records=3, id="0" * 32, made_at=5, version="1", backend="raft"
+)
 
 
 def written(parts: list[bytes]) -> bytes:

@@ -13,7 +13,7 @@ import pydantic
 import raftq
 from raftq.jobs.serialization.stored_errors import load_error, name_of, store_error
 from raftq.testing import InMemoryApp
-from raftq.wire.job_header import HEADER, Header
+from raftq.wire.job_header import HEADER, JobHeader
 from raftq.wire.journal.entries import StoredError
 from tests.fuzz.source import Source
 from tests.fuzz.trees import NUMBERS, ODD, TEXTS
@@ -33,7 +33,7 @@ PATHS: Final[tuple[list[str | int], ...]] = (
     ["extra", "at"],
 )
 STEPS: Final = (*sorted({step for path in PATHS for step in path}, key=str), "id", "__class__", -1)
-FIELDS: Final = (*Header.__struct_fields__, "unknown")
+FIELDS: Final = (*JobHeader.__struct_fields__, "unknown")
 JUNK: Final = tuple(each for each in (*ODD, *NUMBERS, *TEXTS) if not isinstance(each, bytes))
 ERROR_FIELDS: Final = ("code", "args", "add_note", "__notes__", "__cause__", "__class__", "lineno")
 

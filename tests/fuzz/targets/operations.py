@@ -167,7 +167,7 @@ def seeds() -> Iterator[bytes]:
     """Segments as nodes make them, and scripts of several kinds of operations."""
     insert = _insert("c")
     operations: list[Any] = [
-        (op.CLAIM, op.Header("k1", b"m"), "w1", ("/q", "a"), 1_000, 2, True, True),
+        (op.CLAIM, op.RequestHeader("k1", b"m"), "w1", ("/q", "a"), 1_000, 2, True, True),
         (
             op.MODIFY,
             (),
@@ -189,7 +189,9 @@ def seeds() -> Iterator[bytes]:
     ]
     for operation in operations:
         yield bytes((2, 0, 0)) + encode_segment([operation])
-    guarded = op.Renew(op.RENEW, op.Header(grants=(("/q", 7),)), "w1", (op.Target("a", 1),), 1_000)
+    guarded = op.Renew(
+        op.RENEW, op.RequestHeader(grants=(("/q", 7),)), "w1", (op.Target("a", 1),), 1_000
+    )
     yield bytes((2, 0, 0)) + encode_segment([guarded])
     yield bytes((2, 0, 0)) + encode_segment(operations)
     for kind in range(len(OPERATIONS)):

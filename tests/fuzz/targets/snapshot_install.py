@@ -56,10 +56,10 @@ def _records() -> list[tuple[Any, ...]]:
         INDEX, 1_800_000_000_000, 1,
         [[
             op.Configure(op.CONFIGURE, (), "/q*", "fifo", None, 1_000),
-            op.Modify(op.MODIFY, op.Header("key", b"m"), "w", inserts, (), (), ()),
-            op.Modify(op.MODIFY, op.Header("key2", b"m"), "w", more=op.More(docs)),
-            op.Claim(op.CLAIM, op.Header("key3", b"m"), "w", ("/q",), 1_000, 2, False),
-            op.Modify(op.MODIFY, op.Header("key4", b"m"), "w", (), (), (op.Delete("none", 1),), ()),
+            op.Modify(op.MODIFY, op.RequestHeader("key", b"m"), "w", inserts, (), (), ()),
+            op.Modify(op.MODIFY, op.RequestHeader("key2", b"m"), "w", more=op.More(docs)),
+            op.Claim(op.CLAIM, op.RequestHeader("key3", b"m"), "w", ("/q",), 1_000, 2, False),
+            op.Modify(op.MODIFY, op.RequestHeader("key4", b"m"), "w", (), (), (op.Delete("none", 1),), ()),
         ]],
     )  # fmt: skip
     return [record for chunk in machine.snapshot(100) for record in chunk]
@@ -140,7 +140,9 @@ async def _install(source: Source) -> None:
         if len({task.seq for task in machine.tasks.values()}) < len(machine.tasks):
             return  # one number for two tasks: of good shape, and a lie
         later_ms = min(machine.now_ms + 10**9, 2**53)
-        claim = op.Claim(op.CLAIM, op.Header("key3", b"m"), "w", ("/q", "/later"), 1, 9, True)
+        claim = op.Claim(
+            op.CLAIM, op.RequestHeader("key3", b"m"), "w", ("/q", "/later"), 1, 9, True
+        )
         machine.apply(machine.index + 1, later_ms, 1, [[op.Tick(), claim]])  # it can continue
         machine.digest()
     else:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.wire.export_file import Header, RecordCounts, Writer
+from raftq.wire.export_file import ExportHeader, RecordCounts, Writer
 from raftq_cluster.codec.snapshots import encode_chunk
 from tests.support.state_machine.golden import EXPORT_ID, VECTORS, snapshot_records
 from tests.support.state_machine.machine_pair import START_MS
@@ -14,7 +14,7 @@ EXPORT: Final = VECTORS / "export.raftq"
 def export_file() -> bytes:
     """Give a whole file of ``raftq export``."""
     state, writer = Cut([snapshot_records()]), Writer()
-    header = Header(
+    header = ExportHeader(
         format=2, records=3, id=EXPORT_ID, made_at=START_MS, version="0.1.0", backend="raft",
         cluster_id="c1", index=21, seq=state.seq,
     )  # fmt: skip

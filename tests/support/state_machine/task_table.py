@@ -148,7 +148,7 @@ class TaskTable:
 def header(key: str = "", fingerprint: bytes = b"", **fields: Any) -> HeaderTuple:
     """A header, or none if it would be empty. The key "k shop" is the key "k" of the token "shop"."""
     key, _, token = key.partition(" ")
-    made = op.Header(key, fingerprint, token, **fields)
+    made = op.RequestHeader(key, fingerprint, token, **fields)
     return () if made == op.NO_HEADER else made
 
 

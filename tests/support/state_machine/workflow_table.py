@@ -15,7 +15,9 @@ JOBS: Final = "/app/job"
 SLEEP_MS: Final = 86_400_000
 
 
-def request(*parts: Any, claimant: str = "w1", header: op.Header | tuple[()] = ()) -> op.Modify:
+def request(
+    *parts: Any, claimant: str = "w1", header: op.RequestHeader | tuple[()] = ()
+) -> op.Modify:
     """Return a modification with these inserts, changes, deletes, appends, trims, posts and emits."""
 
     def of(kind: type) -> Sequence[Any]:

@@ -8,9 +8,9 @@ from raftq_cluster.core.operations import (
     MODIFY,
     Claim,
     Delete,
-    Header,
     Insert,
     Modify,
+    RequestHeader,
 )
 from raftq_cluster.core.outcomes import Outcome
 
@@ -26,7 +26,7 @@ def drop(id_: str, version: int = 1) -> Modify:
 
 
 def take(queue: str = "/q", *, lease_ms: int = 30_000, limit: int = 1, key: str = "") -> Claim:
-    return Claim(CLAIM, Header(key, b""), "worker", (queue,), lease_ms, limit, False)
+    return Claim(CLAIM, RequestHeader(key, b""), "worker", (queue,), lease_ms, limit, False)
 
 
 class RecordingSink:

@@ -4,7 +4,7 @@ import pytest
 from tests.support.processes.poisoned_raftqd import raise_before_operations, raise_on_poison_tasks
 from tests.support.virtual.raft_operations import put, take
 
-from raftq_cluster.backends.poison_entry import Entry, Recovery
+from raftq_cluster.backends.poison_entry import PoisonEntry, Recovery
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
@@ -15,7 +15,9 @@ NOW_MS = 1_700_000_000_000
 def replay(index, *log, builds_rows=True):
     """Recover a log whose entries are a second apart, and have one segment for each operation."""
     entries = [
-        Entry(number, NOW_MS + 1_000 * number, number, [[operation] for operation in operations])
+        PoisonEntry(
+            number, NOW_MS + 1_000 * number, number, [[operation] for operation in operations]
+        )
         for number, operations in enumerate(log, 1)
     ]
     recovery = Recovery(index, builds_rows=builds_rows)

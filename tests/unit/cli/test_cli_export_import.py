@@ -15,12 +15,12 @@ from raftq.errors import ConnectionLost, RaftqError, Unavailable
 from raftq.transport.credentials import Credentials
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import parse_urls
-from raftq.wire.export_file import Header, RecordCounts, Writer
+from raftq.wire.export_file import ExportHeader, RecordCounts, Writer
 
 
 def written(*parts: bytes) -> bytes:
     writer = Writer()
-    header = Header(format=2, id="ab" * 16)
+    header = ExportHeader(format=2, id="ab" * 16)
     counts = RecordCounts(tasks=3, docs=1, keys=2)
     return b"".join(
         [writer.header(header), *map(writer.part, parts), writer.footer(counts, "d" * 32)]

@@ -11,7 +11,7 @@ from tests.support.state_machine import golden
 
 from raftq_cluster.codec.entries import (
     VERSION,
-    Entry,
+    LogEntry,
     decode_entry,
     decode_segment,
     encode_entry,
@@ -24,7 +24,7 @@ VECTORS: Final = json.loads(golden.ENTRIES.read_text(encoding="utf-8"))
 BYTES: Final = [bytes.fromhex(vector["hex"]) for vector in VECTORS]
 
 
-def taken_or_refused(data: bytes) -> Entry | None:
+def taken_or_refused(data: bytes) -> LogEntry | None:
     try:
         return decode_entry(data)
     except CodecError:

@@ -65,7 +65,7 @@ OPERATIONS = st.one_of(
     SCALARS,
 )  # fmt: skip
 GOOD = [
-    op.Claim(op.CLAIM, op.Header("k", b"m"), "w", ("/q",), 1, 1, False),
+    op.Claim(op.CLAIM, op.RequestHeader("k", b"m"), "w", ("/q",), 1, 1, False),
     op.Modify(op.MODIFY, (), "w", (op.Insert("/q", "a"),), (op.Change("a", 1),),
               (op.Delete("a", 1),), (op.Depend("b", 1),)),
     op.Renew(op.RENEW, (), "w", (op.Target("a", 1),), 5),
@@ -81,7 +81,7 @@ GOOD = [
     op.CollectDocs(op.COLLECT_DOCS, "/ns", "k", ("a",)),
     op.Tick(),
     op.Forget(op.FORGET, (), ("a", "b")),
-    op.Withdraw(op.WITHDRAW, op.Header("a")),
+    op.Withdraw(op.WITHDRAW, op.RequestHeader("a")),
     transact(doc_inserts=[doc("d")], doc_changes=[op.DocChange("/ns", "d", 1)], resets=["a"],
              doc_deletes=[op.DocTarget("/ns", "e", 0)], queues=[("a", "/q")],
              doc_depends=[op.DocTarget("/ns", "", 0, "k")], doc_leases=[op.SetLease("/ns", "k", 0)]),

@@ -57,7 +57,7 @@ def last_entry(table: WorkflowTable) -> op.Modify:
 
 def undo(table: WorkflowTable) -> op.Modify:
     table.accepted(
-        changing(table.started(), cancel="why"), claimant="w1", header=op.Header(by="ada")
+        changing(table.started(), cancel="why"), claimant="w1", header=op.RequestHeader(by="ada")
     )
     return later_entry(table)
 
@@ -128,7 +128,7 @@ def test_cap_charges_result_of_child_to_its_parent() -> None:
 def test_full_store_dead_letters_child_with_its_result() -> None:
     table = WorkflowTable()
     failure = changing(child(table), queue=JOBS + "/err", arrival=op.DELAY, err="e", result=LARGE)
-    table.accepted(failure, header=op.Header(ceilings=NO_ROOM))
+    table.accepted(failure, header=op.RequestHeader(ceilings=NO_ROOM))
 
 
 @pytest.mark.parametrize("end", [deleting, lambda row, **more: changing(row, cancel="why", **more)])
@@ -142,7 +142,7 @@ def test_cancelling_and_deleting_need_no_space(end: Any, force: bool) -> None:
     )
     for id_ in ("child", "flow"):
         part = end(table.task(id_), force=force or end is deleting)
-        table.accepted(part, claimant="ada", header=op.Header(ceilings=no_room))
+        table.accepted(part, claimant="ada", header=op.RequestHeader(ceilings=no_room))
 
 
 def test_duplicate_insert_and_signal_to_ended_workflow_need_no_space() -> None:
@@ -179,7 +179,7 @@ def test_workflows_that_fill_their_level_finish_one_after_the_other() -> None:
         before = dict(entries)
         for row in before:
             part = table.appending(row)._replace(value=LARGE) if entries[row] < 5 else deleting(row)
-            if isinstance(table.send(part, header=op.Header(ceilings=limit)), Modified):
+            if isinstance(table.send(part, header=op.RequestHeader(ceilings=limit)), Modified):
                 entries[row] += 1
         assert entries != before, "no workflow can continue"
         assert stored(table) < 60_000
@@ -192,7 +192,9 @@ def test_workflows_cannot_exceed_their_level_together() -> None:
     parts = [table.appending(row)._replace(value=LARGE) for row in rows]
     headroom = 40 * len(LARGE)
     full_at = stored(table) + len(LARGE) - headroom // 2
-    header = op.Header(ceilings=Ceilings(limits=[StoreLimit("bytes", 1, "", full_at, headroom)]))
+    header = op.RequestHeader(
+        ceilings=Ceilings(limits=[StoreLimit("bytes", 1, "", full_at, headroom)])
+    )
     assert code_of(table.send(*parts, header=header)) == "store_full"
     assert code_of(table.send(parts[0], header=header)) == "ok"
 
@@ -203,7 +205,7 @@ def test_one_request_takes_the_store_only_a_little_beyond_its_limit(
 ) -> None:
     limit = Ceilings(limits=[StoreLimit("max_stored_bytes", 1, "", 1_000, 800)])
     insert = op.Insert(JOBS, "a", value=bytes(size_bytes - TASK_BYTES))
-    assert code_of(WorkflowTable().send(insert, header=op.Header(ceilings=limit))) == code
+    assert code_of(WorkflowTable().send(insert, header=op.RequestHeader(ceilings=limit))) == code
 
 
 def test_share_is_a_part_of_what_others_and_the_reserve_leave() -> None:
@@ -213,7 +215,7 @@ def test_share_is_a_part_of_what_others_and_the_reserve_leave() -> None:
 
     def insert(size_bytes: int, token: str) -> Any:
         part = op.Insert(JOBS, token, value=bytes(size_bytes - TASK_BYTES))
-        return table.send(part, header=op.Header(token=token, ceilings=share))
+        return table.send(part, header=op.RequestHeader(token=token, ceilings=share))
 
     assert ceilings.is_over_quota(insert(7_001, "team"))
     assert code_of(insert(7_000, "team")) == code_of(insert(2_000, "*ops")) == "ok"
@@ -245,7 +247,7 @@ def test_growth_of_prefix_that_the_caps_do_not_cover_can_be_retried_with_its_key
     table = WorkflowTable()
     larger = changing(table.insert(JOBS), value=LARGE)
     for prefix, code in (("elsewhere", "unavailable"), ("app", "ok")):
-        sent = op.Header("key", ceilings=Ceilings(prefixes=[prefix]))
+        sent = op.RequestHeader("key", ceilings=Ceilings(prefixes=[prefix]))
         assert code_of(table.send(larger, header=sent)) == code
 
 
@@ -260,7 +262,7 @@ def test_settings_of_token_stop_at_its_share_and_count_removed_patterns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ceilings, "MAX_PATTERNS", 3)
-    table, team = WorkflowTable(), op.Header(token="team")
+    table, team = WorkflowTable(), op.RequestHeader(token="team")
     new = change_settings("/app/new", paused=True)._replace(header=team)
     table.configure("/app/a", paused=True)
     table.configure("/app/b", paused=True)
@@ -272,7 +274,7 @@ def test_keys_of_token_stop_at_its_share_but_a_retry_gets_its_response() -> None
     table = WorkflowTable()
 
     def send(key: str, *parts: Any) -> str:
-        sent = op.Header(key, bytes(8), "team", ceilings=Ceilings(max_key_bytes=1_200))
+        sent = op.RequestHeader(key, bytes(8), "team", ceilings=Ceilings(max_key_bytes=1_200))
         return code_of(table.send(*parts, header=sent))
 
     assert [send(id_, op.Insert(JOBS, id_)) for id_ in "aba"] == ["ok", "store_full", "ok"]
@@ -285,7 +287,10 @@ def test_error_text_is_refused_only_by_a_limit_that_says_so(limits_errors: bool,
     table = WorkflowTable()
     failure = changing(child(table), err="x" * 500)
     limit = StoreLimit("any", 0, "", 0, 0, limits_errors=limits_errors)
-    assert code_of(table.send(failure, header=op.Header(ceilings=Ceilings(limits=[limit])))) == code
+    assert (
+        code_of(table.send(failure, header=op.RequestHeader(ceilings=Ceilings(limits=[limit]))))
+        == code
+    )
 
 
 def test_renewal_of_a_doc_and_deletion_of_a_missing_one_change_no_size() -> None:

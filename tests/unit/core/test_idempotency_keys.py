@@ -105,7 +105,7 @@ def test_settle_and_configure_retries_are_applied_once() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
-    nack = dialect.Settle(dialect.SETTLE, op.Header("k1", b""), dialect.NACK, "q", 1, 0)
+    nack = dialect.Settle(dialect.SETTLE, op.RequestHeader("k1", b""), dialect.NACK, "q", 1, 0)
     first = table.do(nack)
     table.deq("q")
     assert table.do(nack) == first
@@ -150,7 +150,7 @@ def test_withdraw_releases_tasks_of_abandoned_claim() -> None:
     rows = {row.id: row for row in table.do(first).tasks}
     table.delete(rows["y"])
     table.change(rows["z"], arrival=op.LEASE, ms=LEASE_MS)
-    assert table.do(op.Withdraw(op.WITHDRAW, op.Header("k"))) == Done()
+    assert table.do(op.Withdraw(op.WITHDRAW, op.RequestHeader("k"))) == Done()
     assert [table.task(id_).claimant for id_ in ("x", "z")] == ["", "w1"]
     assert [row.id for row in table.do(first).tasks] == ["x"]  # the key is free again
 
@@ -159,7 +159,7 @@ def test_withdraw_does_not_count_first_claim() -> None:
     table = TaskTable()
     table.insert("/a", "x")
     table.do(claim("/a", key="k"))
-    table.do(op.Withdraw(op.WITHDRAW, op.Header("k")))
+    table.do(op.Withdraw(op.WITHDRAW, op.RequestHeader("k")))
     assert [row.claims for row in table.claim("/a")] == [1]
 
 
@@ -168,7 +168,7 @@ def test_withdraw_keeps_earlier_claims_counted() -> None:
     table.insert("/a", "x")
     table.change(table.claim_one("/a"), arrival=op.DELAY)
     table.do(claim("/a", key="k"))
-    table.do(op.Withdraw(op.WITHDRAW, op.Header("k")))
+    table.do(op.Withdraw(op.WITHDRAW, op.RequestHeader("k")))
     assert table.task("x").claims == 2
 
 
@@ -179,7 +179,7 @@ def test_withdraw_spares_tasks_delivered_by_retry() -> None:
     table.do(first)
     again = table.do(first)
     table.machine = restore(table.machine.snapshot())
-    table.do(op.Withdraw(op.WITHDRAW, op.Header("k")))
+    table.do(op.Withdraw(op.WITHDRAW, op.RequestHeader("k")))
     assert table.do(first) == again
     assert table.task("x").version == again.tasks[0].version
 
@@ -188,7 +188,7 @@ def test_withdraw_ignores_non_claim_key() -> None:
     table = TaskTable()
     first = table.do(INSERT)
     for key in ("k", "none"):
-        assert table.do(op.Withdraw(op.WITHDRAW, op.Header(key))) == Done()
+        assert table.do(op.Withdraw(op.WITHDRAW, op.RequestHeader(key))) == Done()
     assert table.do(INSERT) == first
 
 
@@ -370,7 +370,7 @@ def test_cached_outcomes_of_every_kind_survive_restore() -> None:
         modify(inserts=[op.Insert("/b", "b")], key="modify"),
         modify(deletes=[op.Target("x", 0), op.Target(held.id, 1)], claimant="w2", key="refused"),
         renew(target(held), op.Target("x", 0), key="renew"),
-        dialect.Settle(dialect.SETTLE, op.Header("settle", b""), dialect.ACK, "q", 1, 0),
+        dialect.Settle(dialect.SETTLE, op.RequestHeader("settle", b""), dialect.ACK, "q", 1, 0),
         configure("/a", lease_ms=5, key="configure"),
     ]
     table.entry(*operations)

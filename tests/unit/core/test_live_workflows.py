@@ -1,4 +1,4 @@
-"""Only its holder ends a workflow that has a journal. For other clients, a cancellation is mail."""
+"""Only its holder ends a workflow that has a journal. For other clients, a cancellation is an inbox message."""
 
 import pytest
 from tests.support.state_machine.task_table import LEASE_MS, settle
@@ -20,7 +20,7 @@ from raftq_cluster.core.log_records import CANCEL, LogRecord
 from raftq_cluster.core.request_header import Ceilings, PrefixCap
 
 DONE, FAILED = QUEUE + "/done/gc=0", QUEUE + "/err"
-FOR_HOLDER = op.Header(by="ann")
+FOR_HOLDER = op.RequestHeader(by="ann")
 ENDS = {
     "delete": deleting,
     "finish": lambda row, **options: changing(row, queue=DONE, **options),
@@ -105,7 +105,7 @@ def test_cancel_leaves_lease_and_version_alone_and_prevents_the_suspension(table
 
 def test_retry_of_cancel_does_not_show_the_error_that_was_ignored(table):
     row = table.change(table.started(), arrival=op.DELAY, err="first")
-    cancel, header = changing(row, err="ignored", cancel="why"), op.Header("k", b"f" * 8)
+    cancel, header = changing(row, err="ignored", cancel="why"), op.RequestHeader("k", b"f" * 8)
     assert [table.accepted(cancel, header=header).changed[0].err for _ in "12"] == ["first"] * 2
 
 
@@ -131,7 +131,7 @@ def test_cancel_returns_workflow_from_the_dead_letter_queue(table, queue):
 
 
 def test_cancel_returns_workflow_to_a_prefix_that_is_over_its_cap(table):
-    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", 0, 0)]))
+    header = op.RequestHeader(ceilings=Ceilings(caps=[PrefixCap("app", 0, 0)]))
     cancel = changing(dead_lettered(table, "/other/failures"), cancel="why")
     assert table.accepted(cancel, header=header).changed[0].queue == QUEUE
 
@@ -171,15 +171,15 @@ def test_cancel_by_holder_or_with_force_ends_workflow(table, options, header):
 def test_insert_with_a_journal_needs_the_permission_to_change():
     table = WorkflowTable()
     parts = op.Insert(QUEUE, "fork"), op.Append("fork", 0, 0, b"1")
-    only_insert = op.Header(grants=[(QUEUE, permissions.INSERT)])
+    only_insert = op.RequestHeader(grants=[(QUEUE, permissions.INSERT)])
     assert table.send(*parts, header=only_insert).code == "forbidden"
-    both = op.Header(grants=[(QUEUE, permissions.INSERT | permissions.CHANGE)])
+    both = op.RequestHeader(grants=[(QUEUE, permissions.INSERT | permissions.CHANGE)])
     table.accepted(*parts, header=both)
 
 
 def test_cap_applies_to_logs_of_task_whose_move_is_redirected(table):
     row = table.insert("/blog/a", "t", kind=WORKFLOW)
-    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("blog", None, 1_000)]))
+    header = op.RequestHeader(ceilings=Ceilings(caps=[PrefixCap("blog", None, 1_000)]))
     write = op.Append("t", 0, 0, b"1" * 5_000)
     refused = table.send(changing(row, queue="/shop/order", cancel="x"), write, header=header)
     assert refused.code == "store_full"
@@ -187,7 +187,7 @@ def test_cap_applies_to_logs_of_task_whose_move_is_redirected(table):
 
 def test_cap_applies_to_signal_that_comes_with_a_requeue(table):
     requeue = changing(dead_lettered(table), queue=QUEUE, err="")
-    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
+    header = op.RequestHeader(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
     refused = table.send(requeue, op.Post("flow", value=b"1" * 5_000), header=header)
     assert refused.code == "store_full"
 
@@ -198,6 +198,6 @@ def test_cap_applies_to_logs_of_replaced_workflow_that_its_failure_ends(table):
         QUEUE, optional=OptionalFields(key="k"), options=op.InsertOptions(key_rule=op.REPLACE)
     )
     failure = changing(row, queue="/other/a", arrival=op.DELAY, err="boom", reason_code="failed")
-    header = op.Header(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
+    header = op.RequestHeader(ceilings=Ceilings(caps=[PrefixCap("app", None, 1_000)]))
     refused = table.send(failure, op.Append("flow", 1, 1, b"1" * 5_000), header=header)
     assert refused.code == "store_full"

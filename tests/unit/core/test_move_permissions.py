@@ -18,8 +18,8 @@ MOVE = ("*", READ | INSERT | DELETE)
 
 def needs_change_on(queue, table, part, *grants):
     """Return whether a part is refused without ``change`` on a queue, and applied with it."""
-    without = table.send(part, header=op.Header(grants=(MOVE, *grants)))
-    with_it = table.send(part, header=op.Header(grants=(MOVE, *grants, (queue, CHANGE))))
+    without = table.send(part, header=op.RequestHeader(grants=(MOVE, *grants)))
+    with_it = table.send(part, header=op.RequestHeader(grants=(MOVE, *grants, (queue, CHANGE))))
     return getattr(without, "code", "") == "forbidden" and isinstance(with_it, Modified)
 
 
@@ -48,7 +48,7 @@ def test_move_into_another_app_makes_no_dead_letter_without_change():
     table = WorkflowTable()
     table.insert(JOBS, "job")
     move = changing(table.task("job"), queue="/other/job", value=b"1", err="boom")
-    assert table.accepted(move, header=op.Header(grants=(MOVE,))).changed[0].origin == ""
+    assert table.accepted(move, header=op.RequestHeader(grants=(MOVE,))).changed[0].origin == ""
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,7 @@ def test_collect_keeps_no_later_task_with_the_id_of_a_deleted_result():
 
 @pytest.mark.parametrize("queue", ["/app/total", "/other/total"])
 def test_collect_keeps_hidden_result_only_for_its_own_prefix(queue):
-    table = with_result(queue, op.Header(grants=((queue, permissions.INSERT),)))
+    table = with_result(queue, op.RequestHeader(grants=((queue, permissions.INSERT),)))
     assert is_kept(table) == (queue == "/app/total")
 
 

@@ -47,7 +47,7 @@ def dead_letter(table, **fields):
 
 
 def cancel_while_held(table):
-    table.accepted(changing(claimed(table), cancel="why"), header=op.Header(by="ann"))
+    table.accepted(changing(claimed(table), cancel="why"), header=op.RequestHeader(by="ann"))
     assert table.inbox() == []
     table.pass_ms(LEASE_MS)
 
@@ -82,7 +82,7 @@ ENDS = {
     "ack": End(lambda t: t.settle(dialect.ACK, JOBS, claimed(t).serial), ""),
     "operator finishes": End(lambda t: t.accepted(changing(t.task("child"), queue=DONE)), ""),
     "operator deletes": End(lambda t: t.accepted(deleting(t.task("child"))), "deleted"),
-    "purge": End(lambda t: t.accepted(deleting(claimed(t)), header=op.Header(by="ann")), "deleted"),
+    "purge": End(lambda t: t.accepted(deleting(claimed(t)), header=op.RequestHeader(by="ann")), "deleted"),
     "cancel": End(lambda t: t.accepted(changing(t.task("child"), cancel="why")), "cancelled", "why"),
     "cancel while held": End(cancel_while_held, "cancelled", "why"),
     "failure": End(lambda t: dead_letter(t, result=RESULT), "failed", ERROR, RESULT),
@@ -269,9 +269,9 @@ def test_insert_of_child_needs_read_on_its_queue(table):
         CHILD._replace(options=op.InsertOptions(parent="flow")),
     )
     grants = [(QUEUE, permissions.ALL), (JOBS, permissions.INSERT)]
-    refused = table.send(*parts, header=op.Header(grants=grants))
+    refused = table.send(*parts, header=op.RequestHeader(grants=grants))
     assert refused.detail == f"this needs the permission read on queue {JOBS}"
-    table.accepted(*parts, header=op.Header(grants=[*grants, (JOBS, permissions.READ)]))
+    table.accepted(*parts, header=op.RequestHeader(grants=[*grants, (JOBS, permissions.READ)]))
 
 
 @pytest.mark.parametrize("prefix", ["app", "other"])

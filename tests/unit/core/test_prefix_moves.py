@@ -84,7 +84,7 @@ def test_fence_refuses_every_operation_on_the_prefix_without_storing_its_key():
         waiting("/b", "x", row.id),
         claim("/ns"),
         claim("/b", **KEY),
-        op.Withdraw(op.WITHDRAW, op.Header("k")),
+        op.Withdraw(op.WITHDRAW, op.RequestHeader("k")),
         renew(target(row)),
         settle(dialect.ACK, "/ns", 1),
         transact(doc_inserts=[doc("d")]),

@@ -136,7 +136,7 @@ def test_dead_lettered_workflow_without_a_journal_has_nothing_to_undo():
     assert (table.tasks(ids=["old"]), taken(table)) == ([], ["new"])
 
 
-def test_mail_saves_a_workflow_that_has_not_started_unless_it_waits_for_an_earlier_use():
+def test_inbox_message_saves_a_workflow_that_has_not_started_unless_it_waits_for_an_earlier_use():
     table = WorkflowTable()
     for id_ in ("old", "queued"):
         put(table, id_)
@@ -175,7 +175,7 @@ def test_cancellation_of_replaced_workflow_lets_it_run_its_undos_before_the_reru
     assert taken(table) == ["new"]
 
 
-def test_cancellation_that_becomes_mail_does_not_free_the_key(table):
+def test_cancellation_that_goes_to_inbox_does_not_free_the_key(table):
     row = change_old(table, ms=1_000)
     end = change(row, queue=DONE, options=op.ChangeOptions(cancel="why"))
     assert table.refused(modify(changes=[end], inserts=[insert_of("new", op.FAIL)]))

@@ -19,7 +19,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import DONE
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import streams
-from raftq_cluster.core.log_records import MAIL_BYTES, records_of
+from raftq_cluster.core.log_records import MESSAGE_BYTES, records_of
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Logs
 
@@ -55,7 +55,7 @@ def collect(table: WorkflowTable, after_ms: int) -> None:
 
 
 def test_limits_of_the_client_are_those_of_the_state_machine():
-    assert wire.EVENT_BYTES == MAIL_BYTES
+    assert wire.EVENT_BYTES == MESSAGE_BYTES
 
 
 def test_emit_appends_in_order_and_keeps_version_and_kind(table):
@@ -77,7 +77,7 @@ def test_emit_appends_in_order_and_keeps_version_and_kind(table):
         (op.Emit("job", 1, 2, [b"2"]), {}, "position"),
         (op.Emit("job", 2, 1, [b"2"]), {}, "claimed"),
         (op.Emit("job", 1, 1, [b"2"]), {"claimant": "w2"}, "claimed"),
-        (op.Emit("job", 1, 1, [b"2"]), {"header": op.Header(by="alice")}, "claimed"),
+        (op.Emit("job", 1, 1, [b"2"]), {"header": op.RequestHeader(by="alice")}, "claimed"),
         (op.Emit("other", 1, 0, [b"2"]), {}, "missing"),
     ],
 )
@@ -126,7 +126,7 @@ def test_claim_of_workflow_marks_nothing(table):
 
 
 def test_emit_drops_only_chunks_beyond_the_limit_also_after_import(table, monkeypatch):
-    monkeypatch.setattr(streams, "MAX_STREAM_BYTES", 2 * (5_000 + MAIL_BYTES))
+    monkeypatch.setattr(streams, "MAX_STREAM_BYTES", 2 * (5_000 + MESSAGE_BYTES))
     emitting(table)
     table.accepted(op.Emit("job", 1, 1, [digit * 5_000 for digit in (b"2", b"3", b"4")]))
     other = WorkflowTable()
@@ -148,7 +148,7 @@ def test_claim_marks_no_retry_after_keep(table):
 
 
 def test_full_store_refuses_emit_even_with_the_delete_but_not_the_delete(table):
-    row, full = emitting(table), op.Header(ceilings=NO_ROOM)
+    row, full = emitting(table), op.RequestHeader(ceilings=NO_ROOM)
     for others in ((), (deleting(row),)):
         assert table.send(op.Emit("job", 1, 1, [b"2"]), *others, header=full).code == "store_full"
     table.accepted(deleting(row), header=full)
@@ -165,7 +165,7 @@ def test_delete_by_holder_keeps_job_for_five_minutes_and_frees_its_key(table):
 
 
 def test_delete_by_another_client_removes_stream_at_once(table):
-    table.accepted(deleting(emitting(table)), header=op.Header(by="alice"))
+    table.accepted(deleting(emitting(table)), header=op.RequestHeader(by="alice"))
     assert not table.machine.logs
 
 

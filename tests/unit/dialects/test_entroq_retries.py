@@ -246,6 +246,6 @@ async def test_sqs_call_spends_no_key_after_a_retry(
 ) -> None:
     keys = Mock(pop_operations=lambda _service: [])
     call = sqs.Call(sqs.Shared(spent_keys=keys), Troubled(*trouble), "", "", "", "", is_small=False)
-    await call.run([op.Modify(op.MODIFY, op.Header("k"), "c", [op.Insert("/q", "a")])])
+    await call.run([op.Modify(op.MODIFY, op.RequestHeader("k"), "c", [op.Insert("/q", "a")])])
     call.spend_key("k")
     assert keys.add.call_count == spent

@@ -20,7 +20,7 @@ from tests.support.in_process.shard_pair import JoinedShards, joined_shards
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import Insert, Target
 from raftq.wire.formats import Format, MalformedError, decode, encode
-from raftq.wire.journal.entries import Entry, Redo, Row, Waits
+from raftq.wire.journal.entries import JournalEntry, Redo, Row, Waits
 from raftq.wire.verbs import SPECS
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
@@ -76,7 +76,7 @@ MUST_MATCH: Final = {
     ("RequeueRequest", "path"),
     ("ConfigureRequest", "retention_ms"),
 }
-STORED_FORMS: Final = {"header": Header, "status": Waits, "journal": Entry}
+STORED_FORMS: Final = {"header": Header, "status": Waits, "journal": JournalEntry}
 
 
 def names_of(team: str, number: str) -> dict[str, Any]:
@@ -110,7 +110,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         "time": START_MS,
         "rate": "1/s",
         "rate_per_group": "1/s",
-        "Entry.commands": [Row("step", "charge", [])],
+        "JournalEntry.commands": [Row("step", "charge", [])],
         "tasks": [Target(id=id_, version=1)],
     }
 
@@ -153,7 +153,7 @@ async def prepare(service: Any, known: Mapping[str, Any], stored: Mapping[str, R
     await ask(service, "modify", {"inserts": inserts, "doc_inserts": [doc]})
     await ask(service, "claim", {"queues": [queue], "claimant": "worker", "limit": 2})
     failure = Redo([], "")  # without it, a fork needs a step
-    entry = stored.get("journal", Entry(START_MS, [failure], known["Entry.commands"]))
+    entry = stored.get("journal", JournalEntry(START_MS, [failure], known["JournalEntry.commands"]))
     request = {
         "claimant": "worker",
         "appends": [{"id": id_, "claims": 1, "position": 0, "value": entry}],

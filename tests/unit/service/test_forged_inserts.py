@@ -16,7 +16,7 @@ import raftq_cluster
 from raftq.jobs import job_state
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.wire.formats import MalformedError, decode
-from raftq.wire.job_header import ZONES, Header
+from raftq.wire.job_header import ZONES, JobHeader
 from raftq.wire.journal import entries
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 from raftq.wire.names import FUNCTIONS_SUFFIX, done_queue
@@ -97,7 +97,7 @@ def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
         for name, value in vars(module).items()
         if name.isupper() and isinstance(value, str) and value.isidentifier()
     } - {ASYNCIO_TIMEOUT}  # a value in a journal
-    typed = set(Header.__struct_fields__) - set(job_state.TRACE_CONTEXT)
+    typed = set(JobHeader.__struct_fields__) - set(job_state.TRACE_CONTEXT)
     assert fields <= typed == OF_ENQUEUER | WORKER_FIELDS
 
 

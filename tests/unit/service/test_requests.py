@@ -62,9 +62,9 @@ def refused(document: Any, fmt: Format = "json") -> Refusal:
 def test_modify_of_names_acting_user_in_header() -> None:
     delete = {"claimant": "w1", "deletes": [{"id": "x", "version": 3}]}
     assert modify(delete).header == modify({**delete, "by": "w1"}).header == ()
-    assert modify({**delete, "by": "ada"}).header == op.Header(by="ada")
+    assert modify({**delete, "by": "ada"}).header == op.RequestHeader(by="ada")
     docs = {"doc_inserts": [{"namespace": "/n", "key": "k"}]}
-    assert modify({**delete, **docs, "by": "ada"}).header == op.Header(by="ada")
+    assert modify({**delete, **docs, "by": "ada"}).header == op.RequestHeader(by="ada")
     assert modify({"inserts": [{"queue": "/a"}], "claimant": "w1", "by": "ada"}).header == ()
     assert refused({**delete, "by": "ada eve"}).code == "invalid"
 

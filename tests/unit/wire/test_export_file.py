@@ -12,21 +12,23 @@ from raftq.wire import export_file
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.export_file import (
     ExportFileError,
+    ExportHeader,
     Footer,
     Frame,
-    Header,
     Part,
     Reader,
     RecordCounts,
     Writer,
 )
 
-HEADER = Header(format=2, records=3, id="ab" * 16, made_at=1_700_000_000_000, version="1.2", seq=7)
+HEADER = ExportHeader(
+    format=2, records=3, id="ab" * 16, made_at=1_700_000_000_000, version="1.2", seq=7
+)
 COUNTS = RecordCounts(tasks=3, queues=1)
 DIGEST = "0123456789abcdef" * 2
 
 
-def written(parts: Sequence[bytes], header: Header = HEADER) -> bytes:
+def written(parts: Sequence[bytes], header: ExportHeader = HEADER) -> bytes:
     writer = Writer()
     pieces = [writer.header(header), *map(writer.part, parts), writer.footer(COUNTS, DIGEST)]
     return b"".join(pieces)
@@ -102,9 +104,12 @@ def test_reader_detects_missing_or_foreign_part() -> None:
         (b"PK\x03\x04" * 10, "not a raftq export file"),
         (export_file.MAGIC[:3], "not a raftq export file"),
         (export_file.MAGIC, "is truncated"),
-        (written([], Header(format=9, version="9.9")), "format 9 .written by raftq 9.9."),
-        (written([], Header(format=9)), "written by raftq unknown"),
-        (written([], Header(format=1, version="0.1.0")), "development build from before raftq 0.1"),
+        (written([], ExportHeader(format=9, version="9.9")), "format 9 .written by raftq 9.9."),
+        (written([], ExportHeader(format=9)), "written by raftq unknown"),
+        (
+            written([], ExportHeader(format=1, version="0.1.0")),
+            "development build from before raftq 0.1",
+        ),
     ],
 )
 def test_reader_explains_unreadable_file(data: bytes, says: str) -> None:
@@ -140,14 +145,14 @@ def test_reader_ignores_unknown_header_fields() -> None:
     fields = {"format": 2, "id": "x", "color": "blue"}
     framed = export_file._encode_frame(1, msgspec.msgpack.encode(fields))
     (header,) = Reader().feed(export_file.MAGIC + framed)
-    assert isinstance(header, Header)
+    assert isinstance(header, ExportHeader)
     assert header.id == "x"
 
 
 @pytest.mark.parametrize("is_between_sections", [False, True])
 def test_reader_raises_the_error_that_ends_a_file(is_between_sections: bool) -> None:
     writer = Writer()
-    data = writer.header(Header(format=export_file.FORMAT, shard="a", shards=["a", "b"]))
+    data = writer.header(ExportHeader(format=export_file.FORMAT, shard="a", shards=["a", "b"]))
     if is_between_sections:
         data += writer.footer(RecordCounts(), "")
     problem = ProblemDetails(

@@ -8,10 +8,10 @@ from raftq.wire.journal import forks
 from raftq.wire.journal.entries import (
     Cancel,
     Done,
-    Entry,
     Failed,
     Forked,
     Full,
+    JournalEntry,
     Redo,
     Row,
     Signal,
@@ -34,7 +34,7 @@ def failed(number):
 def journal(*entries):
     """Each entry is a list of its events and commands. Its time is its index."""
     return [
-        Entry(
+        JournalEntry(
             time,
             [part for part in parts if not isinstance(part, Row)],
             [part for part in parts if isinstance(part, Row)],
@@ -124,11 +124,11 @@ def test_forked_journal_keeps_only_events_after_the_fork_point():
     entries = journal([START, STEP], [Done(1)], [SIGNAL, Cancel(), STEP], [SIGNAL, Done(2)])
     entries[1].patches = ["old"]
     assert forks.forked_journal(entries, "a", 2, "new", "b") == [
-        Entry(0, [replace(START, id="a")], [STEP], fork="new", fork_id="b"),
-        Entry(1, [Done(1)]),
-        Entry(2, [SIGNAL]),
-        Entry(2, [SIGNAL]),  # the unread one
-        Entry(2, [Redo([], "forked at step 2", ["a"])]),
+        JournalEntry(0, [replace(START, id="a")], [STEP], fork="new", fork_id="b"),
+        JournalEntry(1, [Done(1)]),
+        JournalEntry(2, [SIGNAL]),
+        JournalEntry(2, [SIGNAL]),  # the unread one
+        JournalEntry(2, [Redo([], "forked at step 2", ["a"])]),
     ]
 
 
@@ -153,15 +153,24 @@ def test_later_signals_keeps_none_of_a_full_journal():
 def test_forked_journal_has_late_results_and_the_timers_before_them():
     entries = journal([START, TIMER, STEP, TIMER, STEP], [Done(1), Done(4), Done(2), Done(3)])
     head, *tail, _ = forks.forked_journal(entries, "a", 4, "new", "")
-    assert (head.commands, tail) == ([TIMER, STEP, TIMER], [Entry(0, [Done(n)]) for n in (1, 2)])
+    assert (head.commands, tail) == (
+        [TIMER, STEP, TIMER],
+        [JournalEntry(0, [Done(n)]) for n in (1, 2)],
+    )
 
 
 def test_forked_journal_of_a_fork_names_all_predecessors():
     first = forks.forked_journal(COMPENSATED, "a", 1, "one", "b")
-    second = forks.forked_journal([*first, Entry(5, [Forked(False)], [STEP])], "b", 1, "two", "c")
+    second = forks.forked_journal(
+        [*first, JournalEntry(5, [Forked(False)], [STEP])], "b", 1, "two", "c"
+    )
     redo = Redo([], "forked at step 1", ["b", "a"])
     start = replace(START, id="a")
-    assert second == [Entry(0, fork="two", fork_id="c"), Entry(0, [start]), Entry(0, [redo])]
+    assert second == [
+        JournalEntry(0, fork="two", fork_id="c"),
+        JournalEntry(0, [start]),
+        JournalEntry(0, [redo]),
+    ]
 
 
 def test_forked_journal_is_empty_if_the_workflow_never_started():

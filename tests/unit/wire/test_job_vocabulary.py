@@ -2,7 +2,7 @@
 
 import msgspec
 
-from raftq.wire.job_header import Header, InvalidHeader, read_header
+from raftq.wire.job_header import InvalidHeader, JobHeader, read_header
 from raftq.wire.jobs import ScheduledJob
 from raftq.wire.names import queues_of, role_of, work_queue_of
 
@@ -14,7 +14,7 @@ def test_queues_of_has_each_role_of_one_function():
 
 
 def test_read_header_raises_for_no_value():
-    assert read_header(7) == read_header({"#": {"unknown": 1}}) == Header()
+    assert read_header(7) == read_header({"#": {"unknown": 1}}) == JobHeader()
     assert read_header({"#": {"incompatible_since": 1000.0}}).incompatible_since == 1000
     assert isinstance(read_header({"#": {"jobs": 7}}), InvalidHeader)
 

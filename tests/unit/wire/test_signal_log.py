@@ -4,7 +4,7 @@ from msgspec import Raw
 
 from raftq.wire import streams
 from raftq.wire.journal import signals
-from raftq.wire.journal.entries import Entry, Seen, Signal, UpdateReply
+from raftq.wire.journal.entries import JournalEntry, Seen, Signal, UpdateReply
 from raftq.wire.task_logs import LogRecord
 
 
@@ -16,15 +16,15 @@ def states_of(log: signals.SignalLog) -> list[str]:
     return [signal.state for signal in log.signals]
 
 
-def test_signal_log_follows_the_notes_of_the_entries():
+def test_signal_log_follows_the_metadata_of_the_entries():
     read = {"1 paid": False, "2 paid": True, "3 paid": True, "4 paid": True, "9 paid": False}
     log = signals.SignalLog(
         [
-            Entry(1, [paid("a"), paid("a"), paid(), paid(), paid(), paid()]),
-            Entry(
+            JournalEntry(1, [paid("a"), paid("a"), paid(), paid(), paid(), paid()]),
+            JournalEntry(
                 2, read=read, dropped={"1 paid": "no int"}, held={"3 paid": True, "4 paid": True}
             ),
-            Entry(3, read={"3 paid": True, "9 paid": True}, held={"4 paid": False}),
+            JournalEntry(3, read={"3 paid": True, "9 paid": True}, held={"4 paid": False}),
         ]
     )
     assert states_of(log) == ["dropped", "consumed", "unread", "consumed", "unread"]
@@ -34,7 +34,7 @@ def test_signal_log_follows_the_notes_of_the_entries():
 def test_signal_log_remembers_the_signals_before_a_restart():
     unread, consumed, dropped = (paid(id_) for id_ in "abc")
     ids = [it.identity() for it in (consumed, dropped)]
-    entries = [Entry(1, [unread, Seen(ids, ids[1:]), consumed])]
+    entries = [JournalEntry(1, [unread, Seen(ids, ids[1:]), consumed])]
     assert states_of(signals.SignalLog(entries)) == ["unread"]
     found = [
         signals.SignalLog(entries, [it]).by_identity[it.identity()] for it in (consumed, dropped)
@@ -44,7 +44,7 @@ def test_signal_log_remembers_the_signals_before_a_restart():
 
 def test_settle_drops_only_signals_that_will_never_be_read():
     def settled(state: str, *, can_requeue: bool = False) -> list[str]:
-        log = signals.SignalLog([Entry(1, [paid(), paid()], read={"1 paid": True})])
+        log = signals.SignalLog([JournalEntry(1, [paid(), paid()], read={"1 paid": True})])
         signals.settle(log.signals, state, can_requeue=can_requeue)
         return states_of(log)
 
@@ -65,7 +65,9 @@ def test_server_sent_event_has_its_value_on_one_line():
 
 def test_signal_log_with_only_keeps_no_other_signal():
     others = [paid("a"), Signal("sent", Raw(b"1"), "b"), Seen([paid("c").identity()])]
-    log = signals.SignalLog([Entry(1, [*others, paid("b")], read={"2 paid": True})], [paid("b")])
+    log = signals.SignalLog(
+        [JournalEntry(1, [*others, paid("b")], read={"2 paid": True})], [paid("b")]
+    )
     assert (states_of(log), len(log.by_identity), *log.digests.values()) == (
         ["consumed"],
         1,
@@ -75,14 +77,18 @@ def test_signal_log_with_only_keeps_no_other_signal():
 
 def test_signal_log_finds_the_digest_of_a_signal_before_the_restart():
     seen = Seen([paid("a").identity(), paid("b").identity()], digests=["one", "two"])
-    assert signals.SignalLog([Entry(1, [seen])], only=[paid("b")]).digests == {seen.ids[1]: "two"}
+    assert signals.SignalLog([JournalEntry(1, [seen])], only=[paid("b")]).digests == {
+        seen.ids[1]: "two"
+    }
 
 
 def test_signal_log_takes_no_answer_back():
     read = {f"{number} paid": "update" for number in (1, 2, 3)}
     none, reply = UpdateReply("unanswered"), UpdateReply("replied", Raw(b"7"))
-    log = signals.SignalLog([Entry(1, [paid()] * 3, read=read, replies={"1 paid": reply})])
-    log.add_entry(Entry(2, read=read, replies={"1 paid": none, "2 paid": none, "9 paid": reply}))
+    log = signals.SignalLog([JournalEntry(1, [paid()] * 3, read=read, replies={"1 paid": reply})])
+    log.add_entry(
+        JournalEntry(2, read=read, replies={"1 paid": none, "2 paid": none, "9 paid": reply})
+    )
     assert states_of(log) == ["replied", "unanswered", "pending"]
     signals.settle(log.signals, "cancelled", can_requeue=False)
     assert states_of(log) == ["replied", "unanswered", "unanswered"]
@@ -92,5 +98,5 @@ def test_signal_log_finds_the_answer_and_its_sender_before_the_restart():
     seen = Seen(
         [paid("a").identity()], replies=[UpdateReply("rejected", reason="no", sender="web")]
     )
-    (signal,) = signals.SignalLog([Entry(1, [seen])], [paid("a")]).by_identity.values()
+    (signal,) = signals.SignalLog([JournalEntry(1, [seen])], [paid("a")]).by_identity.values()
     assert (signal.state, signal.reason, signal.sender) == ("rejected", "no", "web")

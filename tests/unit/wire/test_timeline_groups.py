@@ -1,7 +1,7 @@
 """The rows of a timeline that stand for several steps: maps, and waits for signals."""
 
 from raftq.wire.journal import entries as wire
-from raftq.wire.journal.entries import Done, Entry, Redo, Row, Stopped
+from raftq.wire.journal.entries import Done, JournalEntry, Redo, Row, Stopped
 
 TIMEOUT = Row("timer", "", 9, wire.SIGNAL_TIMEOUT + "paid")
 CHILD = Row("job", "/shop/ocr", {}, map=1)
@@ -9,10 +9,10 @@ CHILD = Row("job", "/shop/ocr", {}, map=1)
 
 def test_timeline_says_how_each_wait_for_a_signal_has_ended():
     entries = [
-        Entry(1, commands=[TIMEOUT], waiting=[["paid"], ["approval", "refusal"], ["late"]]),
-        Entry(2, read={"0 refusal": False}),  # it was dropped
-        Entry(3, read={"1 refusal": True}, waiting=[["paid"], ["late"]]),
-        Entry(9, [Done(1)], waiting=[["last"]]),
+        JournalEntry(1, commands=[TIMEOUT], waiting=[["paid"], ["approval", "refusal"], ["late"]]),
+        JournalEntry(2, read={"0 refusal": False}),  # it was dropped
+        JournalEntry(3, read={"1 refusal": True}, waiting=[["paid"], ["late"]]),
+        JournalEntry(9, [Done(1)], waiting=[["last"]]),
     ]
     waits = wire.timeline_of(entries).signal_waits
     assert [(it.names[0], it.state, it.started, it.ended, it.timer) for it in waits] == [
@@ -25,9 +25,9 @@ def test_timeline_says_how_each_wait_for_a_signal_has_ended():
 
 def test_timeline_sums_up_a_map_by_the_run_times_of_its_children():
     entries = [
-        Entry(1, commands=[Row("job", "/shop/ocr", {}, map=1, items=5), CHILD, CHILD]),
-        Entry(90, [Done(1, ran=(2, 30)), Done(2, ran=(70, 10)), Stopped(3), Redo([3], "")]),
-        Entry(91, commands=[CHILD]),
+        JournalEntry(1, commands=[Row("job", "/shop/ocr", {}, map=1, items=5), CHILD, CHILD]),
+        JournalEntry(90, [Done(1, ran=(2, 30)), Done(2, ran=(70, 10)), Stopped(3), Redo([3], "")]),
+        JournalEntry(91, commands=[CHILD]),
     ]
     timeline = wire.timeline_of(entries)
     assert (timeline.steps[1].began, timeline.steps[1].ended) == (70, 80)

@@ -41,7 +41,7 @@ def test_timeline_has_times_attempts_and_outcomes():
 
 
 def test_timeline_ends_the_backoff_of_a_step_at_its_requeue():
-    requeue = wire.Entry(4, [wire.Requeued(1)])
+    requeue = wire.JournalEntry(4, [wire.Requeued(1)])
     for entries, due in [(ENTRIES[:2], 7), ([*ENTRIES[:2], requeue], 4)]:
         assert wire.timeline_of(entries).steps[0].retries[0].retry_at == due
 

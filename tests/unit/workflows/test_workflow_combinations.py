@@ -156,7 +156,9 @@ def test_cancel_ends_dead_lettered_workflow_whose_arguments_no_worker_can_decode
     assert handle.read().state == "cancelled"
 
 
-def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_mail(app, jobs, log):
+def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_messages(
+    app, jobs, log
+):
     @dataclass
     class Checked:
         def __post_init__(self) -> None:
@@ -179,7 +181,7 @@ def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_m
     assert handle.read().state == "cancelled"
 
 
-def test_workflow_that_could_not_start_keeps_its_mail_and_obeys_max_running(app, jobs, log):
+def test_workflow_that_could_not_start_keeps_its_messages_and_obeys_max_running(app, jobs, log):
     releases = ["old"]
 
     @dataclass
@@ -428,7 +430,7 @@ def test_rerun_replaces_workflow_that_has_not_started(app, jobs, log):
     assert log == [2]
 
 
-def test_rerun_waits_for_workflow_that_has_mail_but_has_not_started(app, jobs, log):
+def test_rerun_waits_for_workflow_that_has_messages_but_has_not_started(app, jobs, log):
     @app.workflow
     def sync(flow, number: int) -> None:
         flow.step(log.append, (number, flow.receive("note") if number == 1 else None))

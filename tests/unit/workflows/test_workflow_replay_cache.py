@@ -33,19 +33,19 @@ def run(total, jobs):
 
 
 def test_long_workflow_is_not_replayed_by_the_same_worker(total, jobs, monkeypatch):
-    replayed, replay = [], replay_cache.Machine.replay
+    replayed, replay = [], replay_cache.WorkflowMachine.replay
 
     def count(machine, entries):
         replayed.append(len(entries))
         replay(machine, entries)
 
-    monkeypatch.setattr(replay_cache.Machine, "replay", count)
+    monkeypatch.setattr(replay_cache.WorkflowMachine, "replay", count)
     run(total, jobs)
     assert replayed[-5:] == [0] * 5
 
 
 def test_cached_machine_replays_only_the_entries_of_other_workers(total, jobs, monkeypatch):
-    replayed, replay = [], replay_cache.Machine.replay
+    replayed, replay = [], replay_cache.WorkflowMachine.replay
     caches, turns = [ReplayCache(), ReplayCache()], []
     put, take = ReplayCache.put, ReplayCache.take
 
@@ -59,7 +59,7 @@ def test_cached_machine_replays_only_the_entries_of_other_workers(total, jobs, m
             cache = caches[len(turns) % 2]
         return take(cache, id_)
 
-    monkeypatch.setattr(replay_cache.Machine, "replay", count)
+    monkeypatch.setattr(replay_cache.WorkflowMachine, "replay", count)
     monkeypatch.setattr(ReplayCache, "take", take_in_turn)
     monkeypatch.setattr(ReplayCache, "put", lambda _, *args: put(caches[len(turns) % 2], *args))
     run(total, jobs)

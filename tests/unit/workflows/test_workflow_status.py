@@ -158,7 +158,7 @@ def test_requeue_retries_failing_step_at_once(app, jobs, charging, log, is_by_pa
     assert handle.result() == 0
 
 
-def test_requeue_retries_failing_step_of_workflow_that_mail_has_woken(jobs, charging, log):
+def test_requeue_retries_failing_step_of_workflow_that_inbox_message_has_woken(jobs, charging, log):
     handle = charging.enqueue()
     jobs.advance()
     log.append("fixed")

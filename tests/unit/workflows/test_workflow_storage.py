@@ -43,7 +43,7 @@ async def mail(to: str) -> None: ...
 
 
 @pytest.mark.parametrize("is_finished", [True, False])
-def test_deleting_workflow_deletes_its_journal_and_its_mail(app, jobs, backend, is_finished):
+def test_deleting_workflow_deletes_its_journal_and_its_inbox(app, jobs, backend, is_finished):
     @app.workflow(keep="30d")
     async def order(flow) -> None:
         await flow.step(mail, ADDRESS)

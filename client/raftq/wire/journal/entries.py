@@ -3,7 +3,7 @@
 A workflow is one task, which owns two logs:
 
     the task        who may write (its lease), when to wake (its time), and the state (its queue)
-    its journal     one :class:`Entry` in each record; only the task's holder appends
+    its journal     one :class:`JournalEntry` in each record; only the task's holder appends
     its inbox       signals, a cancellation, and the outcomes of children, until an entry takes them
     its status      :class:`Waits`
 
@@ -35,7 +35,7 @@ MAX_CARRIED_REPLY_BYTES: Final = 256 * 1024  # and so much of the newest replies
 MAX_REPLY_BYTES: Final = 64 * 1024  # of one reply, and of several in one entry
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
 MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
-MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
+MAX_NOTED_RECEIVES: Final = 20  # in ``JournalEntry.waiting``, which each change repeats
 MAX_NOTED_NAMES: Final = 10  # of each
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
 # The header field of a fork whose journal is not complete yet: the id of its original, and its step.
@@ -281,7 +281,7 @@ def is_timeout(row: Row) -> bool:
     return row.kind == "timer" and row.name != ""
 
 
-class Entry(Struct, omit_defaults=True):
+class JournalEntry(Struct, omit_defaults=True):
     """One record of the journal. ``patches`` has the names for which ``flow.patched`` first returned True here."""
 
     time: int = field(name="t")
@@ -370,7 +370,7 @@ class Waits(Struct, omit_defaults=True):
     phase: Literal["", "cancelling", "compensating"] = ""
 
 
-decode_entry: Final = msgspec.json.Decoder(Entry).decode
+decode_entry: Final = msgspec.json.Decoder(JournalEntry).decode
 decode_waits: Final = msgspec.json.Decoder(Waits).decode
 
 
@@ -391,13 +391,13 @@ def run_of(task_id: str, created: int, journal_start: int) -> str:
 # --- reading a journal --------------------------------------------------------------------------
 
 
-def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
+def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[JournalEntry]:
     """Decode a journal that any client may have written. No function that reads the result raises for its content.
 
     The result ends before an entry that no worker could have written, because the later ones may refer to its commands.
     It has at most ``max_items`` entries, events, commands and replies. Its values are ``Raw``, except for numbers.
     """
-    entries, count = list[Entry](), 0
+    entries, count = list[JournalEntry](), 0
     with suppress(msgspec.MsgspecError, RecursionError):
         for entry in map(decode_entry, texts):
             max_items -= 1 + len(entry.events) + len(entry.commands) + len(entry.cancelled)
@@ -410,7 +410,7 @@ def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[Entry]:
     return entries
 
 
-def _is_valid(entry: Entry, count: int) -> bool:
+def _is_valid(entry: JournalEntry, count: int) -> bool:
     """Return whether an entry has real times, and refers only to the ``count`` commands before it."""
     numbers = [*entry.cancelled]
     for event in entry.events:
@@ -426,7 +426,7 @@ def _is_valid(entry: Entry, count: int) -> bool:
     )
 
 
-def _encode_values(entry: Entry) -> None:
+def _encode_values(entry: JournalEntry) -> None:
     """A decoded value can take fifty times the memory of its text."""
 
     def encode(owner: Struct, *names: str) -> None:
@@ -530,7 +530,7 @@ class Timeline(Struct):
     has_all_waits: bool = True
 
 
-def timeline_of(entries: Iterable[Entry]) -> Timeline:
+def timeline_of(entries: Iterable[JournalEntry]) -> Timeline:
     """Return what a journal says about its workflow, in linear time. The results of steps stay ``Raw``."""
     result, worker = Timeline(), ""
     waits, maps = _SignalWaits(result), _Maps(result.steps)
@@ -576,14 +576,14 @@ class _SignalWaits:
         self._open: dict[tuple[str, ...], SignalWait] = {}
         self._budget_bytes = 0
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: JournalEntry) -> None:
         self._budget_bytes += _WAIT_BYTES_PER_ENTRY
         may_change = entry.read or entry.waiting is not None or (self._open and entry.commands)
         if may_change and self._result.has_all_waits:
             self._update(entry)
             self._result.has_all_waits = self._budget_bytes >= 0 and len(self._waits) < MAX_ENTRIES
 
-    def _update(self, entry: Entry) -> None:
+    def _update(self, entry: JournalEntry) -> None:
         waiting = dict.fromkeys(self._open)
         if entry.waiting is not None:
             noted = (
@@ -627,7 +627,7 @@ class _Maps:
         # By the last entry. They still count, because a dead letter ends with those of a future requeue.
         self._redone: list[int] = []
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: JournalEntry) -> None:
         self._replaced.update(self._redone)
         self._redone = [n for it in entry.events if isinstance(it, Redo) for n in it.numbers]
         self._items.update((row.map, row.items) for row in entry.commands if row.items)

@@ -2,7 +2,7 @@
 
 A fork at step N begins with a copy of the journal:
 
-    head    the entries up to the one that records step N - 1. That one has ``Entry.fork``: the *fork point* is where
+    head    the entries up to the one that records step N - 1. That one has ``JournalEntry.fork``: the *fork point* is where
             the body has asked for the last of its commands
     tail    the events from there to step N, or to a cancellation; then the late results of the steps before N,
             and the later signals that the original has not read
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftq.wire.command_line import command_line
 from raftq.wire.journal import entries as wire
-from raftq.wire.journal.entries import Entry, Event, Row
+from raftq.wire.journal.entries import Event, JournalEntry, Row
 from raftq.wire.journal.signals import SignalLog
 
 MAX_PREDECESSORS: Final = 100
@@ -48,18 +48,18 @@ class Obstacle(NamedTuple):
 class _Cut(NamedTuple):
     """What a fork keeps of a journal. ``is_early`` if the tail ends before the entry with the fork's step."""
 
-    head: list[Entry]
-    tail: list[Entry]
+    head: list[JournalEntry]
+    tail: list[JournalEntry]
     time: int
     is_early: bool
 
 
-def rows_of(entries: Sequence[Entry]) -> list[Row]:
+def rows_of(entries: Sequence[JournalEntry]) -> list[Row]:
     """Return the commands of a journal. That with the number 1 comes first."""
     return [row for entry in entries for row in entry.commands]
 
 
-def _events_of(entries: Sequence[Entry]) -> Iterator[Event]:
+def _events_of(entries: Sequence[JournalEntry]) -> Iterator[Event]:
     return (event for entry in entries for event in entry.events)
 
 
@@ -74,16 +74,16 @@ def _is_fork(event: Event) -> bool:
     return isinstance(event, wire.Redo) and bool(event.predecessors)
 
 
-def _cut(entries: Sequence[Entry], step: int) -> _Cut:
+def _cut(entries: Sequence[JournalEntry], step: int) -> _Cut:
     rows, count, begin = rows_of(entries), 0, 0
-    head = [Entry(entries[0].time)]
+    head = [JournalEntry(entries[0].time)]
     while count < step - 1:
         count, begin = count + len(entries[begin].commands), begin + 1
     if begin:
         last = entries[begin - 1]
         kept = last.commands[: len(last.commands) - (count - step + 1)]
         head = [*entries[: begin - 1], replace(last, commands=kept)]
-    tail: list[Entry] = []
+    tail: list[JournalEntry] = []
     late: list[Event] = []
     time, is_cut, is_early = head[-1].time, count >= step, count < step
     for entry in entries[begin:]:
@@ -93,11 +93,11 @@ def _cut(entries: Sequence[Entry], step: int) -> _Cut:
         ends = [_is_interruption(event, rows) or _is_fork(event) for event in entry.events]
         size = ends.index(True) if any(ends) else len(ends)
         cancelled = [] if any(ends) else entry.cancelled  # for the timeline
-        tail += [Entry(entry.time, entry.events[:size], cancelled=cancelled)] if size else []
+        tail += [JournalEntry(entry.time, entry.events[:size], cancelled=cancelled)] if size else []
         late += entry.events[size:]
         time, is_cut = entry.time, any(ends) or bool(entry.commands)
         is_early = any(ends) or not entry.commands
-    tail += [Entry(time, [done]) for done in _late_results(late, rows[: step - 1])]
+    tail += [JournalEntry(time, [done]) for done in _late_results(late, rows[: step - 1])]
     return _Cut(head, tail, time, is_early)
 
 
@@ -115,12 +115,12 @@ def _late_results(events: Sequence[Event], rows: Sequence[Row]) -> list[wire.Don
     return done
 
 
-def obstacle(entries: Sequence[Entry], step: int) -> Obstacle | None:
+def obstacle(entries: Sequence[JournalEntry], step: int) -> Obstacle | None:
     """Return the first step that a fork at ``step`` could not reuse, if there is one."""
     return min(_obstacles(entries, step), default=None) if step > 1 else None
 
 
-def _obstacles(entries: Sequence[Entry], step: int) -> Iterator[Obstacle]:
+def _obstacles(entries: Sequence[JournalEntry], step: int) -> Iterator[Obstacle]:
     rows, cut = rows_of(entries), _cut(entries, step)
     for row in rows[min(step, len(rows)) - 1 :]:  # nothing can follow the last undos
         if 0 < row.undoes < step:  # the fork would go on with a payment that was refunded
@@ -136,7 +136,7 @@ def _obstacles(entries: Sequence[Entry], step: int) -> Iterator[Obstacle]:
             yield Obstacle(number, "is a child that has not succeeded")
 
 
-def _open_numbers(entries: Sequence[Entry]) -> set[int]:
+def _open_numbers(entries: Sequence[JournalEntry]) -> set[int]:
     numbers, count = set[int](), 0
     for entry in entries:
         for event in entry.events:
@@ -149,7 +149,7 @@ def _open_numbers(entries: Sequence[Entry]) -> set[int]:
     return numbers
 
 
-def default_step(entries: Sequence[Entry]) -> int:
+def default_step(entries: Sequence[JournalEntry]) -> int:
     """Return the step at which a workflow has failed or was cancelled, or the last before it at which it can be forked.
 
     It is one more than the number of steps if the fork can reuse them all. It is 0 if too many obstacles follow from
@@ -174,7 +174,7 @@ def default_step(entries: Sequence[Entry]) -> int:
     return _last_without_obstacle(entries, min(step, failed or step))
 
 
-def _last_without_obstacle(entries: Sequence[Entry], step: int) -> int:
+def _last_without_obstacle(entries: Sequence[JournalEntry], step: int) -> int:
     for _ in range(_MAX_SEARCHES):
         if (found := obstacle(entries, step)) is None:
             return step
@@ -182,7 +182,7 @@ def _last_without_obstacle(entries: Sequence[Entry], step: int) -> int:
     return 0
 
 
-def repeated_success(entries: Sequence[Entry], step: int) -> int:
+def repeated_success(entries: Sequence[JournalEntry], step: int) -> int:
     """Return the first step from ``step`` on that has succeeded and was not compensated, or 0.
 
     A child workflow counts even if it has failed, because a fork would repeat its steps.
@@ -202,7 +202,9 @@ def repeated_success(entries: Sequence[Entry], step: int) -> int:
     return 0
 
 
-def later_signals(entries: Sequence[Entry], step: int) -> tuple[list[wire.Signal], list[str]]:
+def later_signals(
+    entries: Sequence[JournalEntry], step: int
+) -> tuple[list[wire.Signal], list[str]]:
     """Of the signals after the fork point, return the unread ones, and the names of those that must be sent again.
 
     If one was read, no other with its name is kept: the second half of a double click would approve the fork's new work.
@@ -217,17 +219,17 @@ def later_signals(entries: Sequence[Entry], step: int) -> tuple[list[wire.Signal
     return [wire.Signal(it.name, it.value, it.id, it.sender, it.by) for it in unread], sorted(lost)
 
 
-def _has_started(entries: Sequence[Entry]) -> bool:
+def _has_started(entries: Sequence[JournalEntry]) -> bool:
     return any(isinstance(event, wire.Start) for event in _events_of(entries))
 
 
-def has_failed(entries: Sequence[Entry]) -> bool:
+def has_failed(entries: Sequence[JournalEntry]) -> bool:
     """Return whether a journal ends with the workflow's failure. A dead letter without one was only interrupted."""
     last = _events_of(entries[-1:])
     return any(isinstance(event, wire.Redo) and not event.predecessors for event in last)
 
 
-def unfinished_undo(entries: Sequence[Entry]) -> int:
+def unfinished_undo(entries: Sequence[JournalEntry]) -> int:
     """Return the number of the step whose compensation a requeue would retry, or 0."""
     rows = rows_of(entries)
     redos = [event for event in _events_of(entries[-1:]) if isinstance(event, wire.Redo)]
@@ -235,7 +237,7 @@ def unfinished_undo(entries: Sequence[Entry]) -> int:
     return max([rows[number - 1].undoes for number in numbers], default=0)
 
 
-def deadline_of(entries: Sequence[Entry]) -> int | None:
+def deadline_of(entries: Sequence[JournalEntry]) -> int | None:
     """Return when a timeout would cancel the steps that a requeue repeats, in the cluster's milliseconds, if one would.
 
     That is the workflow's own timeout, or that of a ``receive`` or an ``asyncio.timeout`` that was running when a step
@@ -268,7 +270,7 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
     return min(times, default=None)
 
 
-def copy_of(entries: Sequence[Entry], id_: str) -> list[Entry]:
+def copy_of(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
     """Return the journal of the workflow ``id_`` for another task, whose replay must see the same ``flow.id``."""
 
     def named(event: Event) -> Event:
@@ -278,12 +280,12 @@ def copy_of(entries: Sequence[Entry], id_: str) -> list[Entry]:
 
 
 def forked_journal(
-    entries: Sequence[Entry], id_: str, step: int, seed: str, fork_id: str
-) -> list[Entry]:
+    entries: Sequence[JournalEntry], id_: str, step: int, seed: str, fork_id: str
+) -> list[JournalEntry]:
     """Return the journal of ``fork_id``, a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
     unread, _ = later_signals(entries, step)
     if not _has_started(entries):
-        return [Entry(entries[-1].time, [signal]) for signal in unread]
+        return [JournalEntry(entries[-1].time, [signal]) for signal in unread]
     cut = _cut(copy_of(entries, id_), step)
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
@@ -292,6 +294,6 @@ def forked_journal(
         *cut.head[:-1],
         replace(cut.head[-1], fork=seed, fork_id=fork_id),
         *cut.tail,
-        *[Entry(cut.time, [signal]) for signal in unread],
-        Entry(cut.time, [redo]),
+        *[JournalEntry(cut.time, [signal]) for signal in unread],
+        JournalEntry(cut.time, [redo]),
     ]

@@ -1,7 +1,7 @@
 """Decide from a journal whether each signal is consumed, unread or dropped, and how an update was answered. Pure.
 
 Timelines, the job history and senders that wait all use this rule. The body reads the signals of one name in order, so
-an entry's notes can name one by its number: "2 paid" is the second with that name.
+an entry's metadata can name one by its number: "2 paid" is the second with that name.
 """
 
 from collections import Counter
@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from raftq.wire.journal.entries import Entry, Seen, Signal, UpdateReply
+from raftq.wire.journal.entries import JournalEntry, Seen, Signal, UpdateReply
 from raftq.wire.task_logs import LogRecord
 
 SignalState: TypeAlias = Literal[
@@ -75,7 +75,7 @@ class SignalLog:
     does not grow with the journal.
     """
 
-    def __init__(self, entries: Iterable[Entry] = (), only: Iterable[Signal] = ()) -> None:
+    def __init__(self, entries: Iterable[JournalEntry] = (), only: Iterable[Signal] = ()) -> None:
         self._only = {signal.identity(): signal for signal in only}
         self._names = {signal.name for signal in self._only.values()}
         self.signals: list[ReceivedSignal] = []
@@ -92,16 +92,16 @@ class SignalLog:
         for entry in entries:
             self.add_entry(entry)
 
-    def add_entry(self, entry: Entry) -> None:
-        """Add the signals of an entry, and apply its notes."""
+    def add_entry(self, entry: JournalEntry) -> None:
+        """Add the signals of an entry, and apply its metadata."""
         for event in entry.events:
             if isinstance(event, Signal):
                 self.add_signal(event, entry.time)
             elif isinstance(event, Seen):
                 self._add_seen(event)
-        self._apply_notes(entry)
+        self._apply_metadata(entry)
 
-    def _apply_notes(self, entry: Entry) -> None:
+    def _apply_metadata(self, entry: JournalEntry) -> None:
         for number, has_type in entry.read.items():
             if number not in self._by_number:
                 continue
@@ -136,7 +136,7 @@ class SignalLog:
                 _answer(signal, reply)
 
     def _mark(self, number: str, state: SignalState, reason: str = "") -> None:
-        """After a requeue, an entry repeats earlier notes, which must not take an answer back."""
+        """After a requeue, an entry repeats earlier metadata, which must not take an answer back."""
         signal = self._by_number.get(number)
         if signal and signal.state not in ("replied", "rejected"):
             is_pending = state == "consumed" and number in self._updates

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from uuid import uuid4
 
 from raftq_cluster.backends.api import InsertValidator
-from raftq_cluster.backends.poison_entry import Entry, Recovery
+from raftq_cluster.backends.poison_entry import PoisonEntry, Recovery
 from raftq_cluster.backends.postgres import inbox, snapshots
 from raftq_cluster.backends.postgres.connections import Database, Session, connect
 from raftq_cluster.backends.postgres.driver import Connection
@@ -100,10 +100,10 @@ def _check_rows(rows: Sequence[Row], after: int) -> None:
             raise StartError(f"entry {index} has format {row.format}: install a newer raftq")
 
 
-def _entries(machine: Machine, rows: Sequence[Row]) -> Iterator[Entry]:
+def _entries(machine: Machine, rows: Sequence[Row]) -> Iterator[PoisonEntry]:
     for row in rows:
         prepare_machine(machine, row)
-        yield Entry(row.log_index, row.at_ms, *decode_row(row))
+        yield PoisonEntry(row.log_index, row.at_ms, *decode_row(row))
 
 
 async def running_nodes(connection: Connection, database: Database) -> list[str]:

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.operations import UNLIMITED, Operation, header_of, is_new_work, starts_work
 from raftq_cluster.core.outcomes import Done, Modified, Outcome, Refused, store_full
-from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, Header
+from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, RequestHeader
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.stored_outcomes import (
     REPLAYED_CLAIM,
@@ -119,7 +119,7 @@ class IdempotencyTable:
         block = self._block_of.get(key)
         return None if block is None else block.records[key]
 
-    def refusal(self, operation: Operation, header: Header) -> Refused | None:
+    def refusal(self, operation: Operation, header: RequestHeader) -> Refused | None:
         """Return a refusal if there is no capacity for an operation's key. New work is refused before other work."""
         if header.ceilings and (refused := self._over_share(operation, header)):
             return refused
@@ -136,7 +136,7 @@ class IdempotencyTable:
             return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None
 
-    def _over_share(self, operation: Operation, header: Header) -> Refused | None:
+    def _over_share(self, operation: Operation, header: RequestHeader) -> Refused | None:
         """Check a token's share of a node's memory for keys. ``MAX_KEY_BYTES`` is too high for a small node.
 
         A token's keys can take as much as is still free, so half. Its work in progress gets three quarters, and always

@@ -55,7 +55,7 @@ def claim_of(message: Message, idempotency_key: str) -> op.Claim:
         check_queue(queue, "queues")
     return op.Claim(
         op.CLAIM,
-        op.Header(idempotency_key),
+        op.RequestHeader(idempotency_key),
         claimant=claimant_of(message["claimant_id"]),
         queues=queues,
         lease_ms=lease_ms_of(message["duration_ms"]),
@@ -99,7 +99,7 @@ class ModifyBuilder:
         depends = [self._target(item) for item in message["depends"]]
         more = op.More(docs) if any(docs) else ()
         draft = op.Modify(op.MODIFY, (), claimant, inserts, changes, deletes, depends, more)
-        return with_ids(self._service, draft, op.Header(idempotency_key))
+        return with_ids(self._service, draft, op.RequestHeader(idempotency_key))
 
     def _check_size(self, message: Message) -> None:
         parts = sum(len(items) for items in message.values() if isinstance(items, list))
@@ -308,7 +308,7 @@ def claim_docs_of(query: Message, protocol: int, idempotency_key: str) -> op.Cla
     lease_ms = lease_ms_of(query["duration_ms"])
     return op.ClaimDocs(
         op.CLAIM_DOCS,
-        op.Header(idempotency_key),
+        op.RequestHeader(idempotency_key),
         claimant=claimant,
         sets=sets,
         lease_ms=lease_ms,

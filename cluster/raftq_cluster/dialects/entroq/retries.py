@@ -81,7 +81,7 @@ class RetryingCaller:
             # ever replay this empty outcome, so wait again with a new key.
             deadline = None
             attempts = Attempts()
-            operation = operation._replace(header=op.Header(self.new_key()))
+            operation = operation._replace(header=op.RequestHeader(self.new_key()))
             wait_ms = WAIT_MS
 
     async def read(self, service: ServiceApi, query: queries.Query) -> Any:

@@ -163,7 +163,10 @@ async def _delete_tasks(
     index, outcomes = await call.run(
         [
             op.Modify(
-                op.MODIFY, op.Header(by=call.claimant) if holder else (), holder, deletes=[target]
+                op.MODIFY,
+                op.RequestHeader(by=call.claimant) if holder else (),
+                holder,
+                deletes=[target],
             )
             for target, holder in holders.items()
         ]

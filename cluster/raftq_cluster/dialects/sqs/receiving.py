@@ -85,7 +85,7 @@ async def receive_message(call: Call, request: Receive) -> Reply:
     for number in range(MAX_CLAIMS):
         key = digest("receive", queue.path, attempt_id, str(number))
         claim = op.Claim(
-            op.CLAIM, op.Header(key, FINGERPRINT), call.claimant, (queue.path,), lease_ms, limit,
+            op.CLAIM, op.RequestHeader(key, FINGERPRINT), call.claimant, (queue.path,), lease_ms, limit,
             serial=queue.is_fifo, batches_groups=queue.is_fifo,
         )  # fmt: skip
         index, outcome = await call.claim(claim, deadline_s)

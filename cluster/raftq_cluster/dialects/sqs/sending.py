@@ -149,7 +149,7 @@ async def _store(call: Call, queue: Queue, messages: list[_Message]) -> None:
     for position, message in enumerate(messages):
         id_ = message.reply["MessageId"] = uuid_of(f"{key[:-1]}{position:x}")
         inserts.append(message.insert._replace(id=id_))
-    modify = op.Modify(op.MODIFY, op.Header(key, DEDUPLICATE), call.claimant, inserts)
+    modify = op.Modify(op.MODIFY, op.RequestHeader(key, DEDUPLICATE), call.claimant, inserts)
     index, (outcome,) = await call.run([modify])
     # If an id is in use, this is a retry whose key has expired.
     is_stored = isinstance(outcome, Refused) and any(it.reason == EXISTS for it in outcome.failed)
@@ -170,7 +170,9 @@ async def _store_fifo(call: Call, queue: Queue, messages: list[_Message]) -> Non
             deduplication_id or sha256(insert.value).hexdigest(),
         )
         new = insert._replace(id=uuid_of(token_hex(16)), is_new_id=True, serial=True)
-        operations.append(op.Modify(op.MODIFY, op.Header(key, FINGERPRINT), call.claimant, [new]))
+        operations.append(
+            op.Modify(op.MODIFY, op.RequestHeader(key, FINGERPRINT), call.claimant, [new])
+        )
     index, outcomes = await call.run(operations)
     for message, outcome in zip(messages, outcomes, strict=True):
         (row,) = checked(outcome, index, Modified).inserted

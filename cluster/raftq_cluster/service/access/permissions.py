@@ -177,6 +177,8 @@ def _signed(caller: Caller, operation: Any, needed: int = 0) -> Operation:
         fingerprint = blake2b(fingerprint, digest_size=_FINGERPRINT_BYTES, key=secret).digest()
     is_restricted = needed and not _has_everywhere(caller.grants, needed)
     grants = tuple(caller.grants) if is_restricted else None
-    header = op.Header(key=key, fingerprint=fingerprint, token=caller.tenant, grants=grants, by=by)
+    header = op.RequestHeader(
+        key=key, fingerprint=fingerprint, token=caller.tenant, grants=grants, by=by
+    )
     signed: Operation = op.replace_header(operation, header)
     return signed

@@ -81,7 +81,7 @@ def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
 
 
 def cancel_requested(workflow: wire.Task) -> api.ActionResult:
-    """Return the result for a workflow that has started, whose cancellation the state machine turns into mail."""
+    """Return the result for a workflow that has started, whose cancellation the state machine delivers to its inbox."""
     worker = (
         "a worker with compatible code" if workflow.reason_code == "incompatible" else "a worker"
     )
@@ -105,7 +105,7 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         )
     if task.cancelled and task.state == "failed":  # its workflow may have compensated for it
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
-    # Mail makes a workflow ready, but its failing step still waits for the retry.
+    # An inbox message makes a workflow ready, but its failing step still waits for the retry.
     if task.state in ("blocked", "running") or (
         task.state in ("waiting", "scheduled", "suspended")
         and queue == task.queue

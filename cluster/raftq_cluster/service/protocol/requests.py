@@ -110,7 +110,7 @@ def modify_of(service: Builder, document: wire.ModifyRequest, fmt: Format) -> op
         draft = draft._replace(more=log_parts_of(document, limits, fmt)._replace(docs=doc_parts))
     if not (key or by or doc_part_count):
         return draft
-    header = op.Header(key=key, fingerprint=fingerprint_of(key, draft), by=by)
+    header = op.RequestHeader(key=key, fingerprint=fingerprint_of(key, draft), by=by)
     return with_ids(service, draft, header if key or by else ())
 
 
@@ -429,7 +429,7 @@ def _with_key(key: str, operation: OperationT) -> OperationT:
     if not key:
         return operation
     keyed: OperationT = op.replace_header(
-        operation, op.Header(key=key, fingerprint=fingerprint_of(key, operation))
+        operation, op.RequestHeader(key=key, fingerprint=fingerprint_of(key, operation))
     )
     return keyed
 

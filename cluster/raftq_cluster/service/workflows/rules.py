@@ -19,7 +19,7 @@ from raftq.wire.journal import forks, signals
 from raftq.wire.journal.entries import (
     FORK_OF,
     SUCCESSOR,
-    Entry,
+    JournalEntry,
     Waits,
     decode_waits,
     readable,
@@ -103,7 +103,7 @@ class Logs(NamedTuple):
     ``inbox`` is None if the journal has further entries, which cannot be read.
     """
 
-    entries: Sequence[Entry]
+    entries: Sequence[JournalEntry]
     inbox: LogPage | None
 
 
@@ -143,7 +143,7 @@ def fork_refusal(task: wire.Task) -> str:
     return ""
 
 
-def fork_step(old: wire.Task, entries: Sequence[Entry], step: int, now_ms: int) -> int:
+def fork_step(old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms: int) -> int:
     """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
     is_finished = is_decided(old) and not old.cancelled
     if not requeue_refusal(old):
@@ -161,7 +161,7 @@ def fork_step(old: wire.Task, entries: Sequence[Entry], step: int, now_ms: int) 
     return step
 
 
-def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[Entry], step: int) -> None:
+def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[JournalEntry], step: int) -> None:
     requeue = command_line("raftq requeue", old.id)
     if undone := forks.unfinished_undo(entries):  # nothing else would retry it
         detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
@@ -171,7 +171,9 @@ def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[Entry], step: in
         raise Refusal("invalid", detail, field="step")
 
 
-def _refuse_repetition(old: wire.Task, entries: Sequence[Entry], step: int, now_ms: int) -> None:
+def _refuse_repetition(
+    old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms: int
+) -> None:
     if number := forks.repeated_success(entries, step):
         detail = f"a fork may repeat step {number} under a new idempotency key, and its work was not compensated."
         if not (requeue_refusal(old) or would_time_out(entries, now_ms)):
@@ -180,13 +182,13 @@ def _refuse_repetition(old: wire.Task, entries: Sequence[Entry], step: int, now_
         raise Refusal("invalid", detail)
 
 
-def would_time_out(entries: Sequence[Entry], now_ms: int) -> bool:
+def would_time_out(entries: Sequence[JournalEntry], now_ms: int) -> bool:
     """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
     is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
     return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
 
 
-def is_interrupted(entries: Sequence[Entry]) -> bool:
+def is_interrupted(entries: Sequence[JournalEntry]) -> bool:
     """Return whether a dead letter has no default step, because it has not failed.
 
     A fork would lose its unread results of children and cancellation. Broken code would compensate it.
@@ -201,9 +203,9 @@ def fork_journal(
     if logs.inbox is None:  # its end may have compensations
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
     step = fork_step(old, logs.entries, step, now_ms)
-    mail = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
+    messages = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
     time = logs.entries[-1].time if logs.entries else old.created
-    entries = [*logs.entries, *[Entry(time, [signal]) for signal in mail]]
+    entries = [*logs.entries, *[JournalEntry(time, [signal]) for signal in messages]]
     # The seed comes from the fork's only original, because its own id can recur.
     seed = run_of(old.id, old.created, 0) + "f"
     return step, list(map(json.encode, forks.forked_journal(entries, old.id, step, seed, id_)))

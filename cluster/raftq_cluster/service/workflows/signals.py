@@ -95,7 +95,7 @@ class _Sender:
         self.outcome: _Delivery | Exception
         self.has_outcome, self.settled = asyncio.Event(), asyncio.get_running_loop().create_future()
         self._identity, self._digest = self.event.identity(), self.event.digest()
-        self._mail_end: int | None = None  # a position of the inbox that is behind the signal
+        self._inbox_end: int | None = None  # a position of the inbox that is behind the signal
 
     def tell(self, outcome: _Delivery | Exception) -> None:
         if not self.settled.done():
@@ -115,8 +115,8 @@ class _Sender:
         """Return what a whole journal, and the inbox after it, say about the signal."""
         if log.digests.get(self._identity, "") not in ("", self._digest):
             return _Delivery("dropped", _OTHER_VALUE)
-        self._mail_end = inbox.end if self._mail_end is None else self._mail_end
-        found, has_left_inbox = log.by_identity.get(self._identity), inbox.start >= self._mail_end
+        self._inbox_end = inbox.end if self._inbox_end is None else self._inbox_end
+        found, has_left_inbox = log.by_identity.get(self._identity), inbox.start >= self._inbox_end
         if found is None and not self.posted.accepted:
             if can_requeue and not has_left_inbox:
                 return _Delivery("unknown", _MAY_BE_IN_INBOX)

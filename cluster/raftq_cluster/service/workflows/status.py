@@ -71,7 +71,7 @@ def _is_failing(task: wire.Task, waits: Waits) -> bool:
 
 
 def _is_current(task: wire.Task, waits: Waits) -> bool:
-    """Return False if mail may have ended the wait. Only a worker that runs steps has reported since its claim."""
+    """Return False if an inbox message may have ended the wait. Only a worker that runs steps has reported since its claim."""
     return bool(task.suspended) or (task.state == "running" and bool(waits.steps))
 
 

@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Raw, json
 
 from raftq.wire.journal import forks, signals
-from raftq.wire.journal.entries import Entry, Redo, TimelineStep, readable, timeline_of
+from raftq.wire.journal.entries import JournalEntry, Redo, TimelineStep, readable, timeline_of
 from raftq.wire.workflows import WorkflowReport
 from raftq_cluster.service.workflows.rules import Logs, is_interrupted, would_time_out
 
@@ -70,7 +70,7 @@ class _Budget:
 
 def _add_repairs(
     workflow: WorkflowReport,
-    entries: Sequence[Entry],
+    entries: Sequence[JournalEntry],
     steps: Sequence[TimelineStep],
     now_ms: int,
 ) -> None:

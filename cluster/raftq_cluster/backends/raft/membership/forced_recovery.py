@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from raftq_cluster.backends.api import EventListener
-from raftq_cluster.backends.poison_entry import Entry, PoisonEntryError, Recovery
+from raftq_cluster.backends.poison_entry import PoisonEntry, PoisonEntryError, Recovery
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.log_entries import (
     PROPOSALS,
@@ -105,13 +105,15 @@ def _commands_after(store: Store, after: int) -> Iterator[tuple[int, bytes]]:
         yield index, store.wal.read(index)
 
 
-def entries_to_replay(commands: Iterable[tuple[int, bytes]], state: Applier) -> Iterator[Entry]:
+def entries_to_replay(
+    commands: Iterable[tuple[int, bytes]], state: Applier
+) -> Iterator[PoisonEntry]:
     """Yield the entries with operations for the caller to apply to ``state.machine``, and apply all others."""
     for index, command in commands:
         if command[0] == PROPOSALS:
             now_ms, seed, _, segments = state.decode(command)
             state.index = index
-            yield Entry(index, now_ms, seed, segments)
+            yield PoisonEntry(index, now_ms, seed, segments)
         else:
             state.apply(index, command)
 

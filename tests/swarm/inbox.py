@@ -30,7 +30,7 @@ class _Before(NamedTuple):
 
 
 class _Sleep(NamedTuple):
-    """Where a workflow waits, and how much mail it has read."""
+    """Where a workflow waits, and how much of its inbox it has read."""
 
     queue: str
     at: int
@@ -45,7 +45,7 @@ def _home(row: TaskRow) -> str:
     return row.origin or row.queue.removesuffix("/err")
 
 
-class MailChecker:
+class InboxChecker:
     """Call ``check`` after each operation, and after the machine's own work at both ends of an entry."""
 
     def __init__(self, machine: Machine) -> None:
@@ -55,7 +55,7 @@ class MailChecker:
         self._sleeps: dict[Task, _Sleep] = {}
         self._delivered: dict[tuple[str, ...], tuple[str, int]] = {}  # see ``_is_repeat``
         self._has_started_over = False
-        self.cancelled_by_mail: list[str] = []  # the ids of workflows, in the last operation
+        self.cancelled_through_inbox: list[str] = []  # the ids of workflows, in the last operation
         self._is_settling = False  # whether the operation is TaskQ's ack, touch or nack
 
     def _served(self) -> list[Task]:
@@ -89,7 +89,7 @@ class MailChecker:
 
     def check(self, operation: Any, outcome: Any) -> None:
         """Check what an operation has done to the tasks. Without one, time or deferred work has changed them."""
-        self.cancelled_by_mail = []
+        self.cancelled_through_inbox = []
         if self._machine.import_progress is not None:
             return
         tasks = self._served()
@@ -103,17 +103,17 @@ class MailChecker:
         modify = op.Modify(*operation) if is_modified else op.Modify(op.MODIFY, (), "")
         self._is_settling = operation is not None and operation[0] == SETTLE
         by_id = {task.id: task for task in self._before}
-        mail = [(task, record) for task in tasks for record in self._new_mail(task)]
+        messages = [(task, record) for task in tasks for record in self._new_messages(task)]
         cancelled = self._cancellations(modify, by_id)
-        self.cancelled_by_mail = [task.id for task in cancelled]
-        self._check_signals(modify, outcome.posted if is_modified else (), mail)
-        self._check_outcomes(modify, by_id, mail)
-        woken = {task for task, record in mail if record.type == OUTCOME}
+        self.cancelled_through_inbox = [task.id for task in cancelled]
+        self._check_signals(modify, outcome.posted if is_modified else (), messages)
+        self._check_outcomes(modify, by_id, messages)
+        woken = {task for task, record in messages if record.type == OUTCOME}
         self._check_seen(modify, by_id, cancelled, woken)
         self._check_sleeps()
-        self._check_live_workflows(modify, cancelled, mail)
+        self._check_live_workflows(modify, cancelled, messages)
 
-    def _new_mail(self, task: Task) -> list[LogRecord]:
+    def _new_messages(self, task: Task) -> list[LogRecord]:
         end = self._before[task].inbox_end if task in self._before else 0
         if self._machine.logs_of(task.id).inbox.end == end:
             return []
@@ -122,30 +122,30 @@ class MailChecker:
         )
 
     def _check_signals(
-        self, modify: op.Modify, posted: Any, mail: list[tuple[Task, LogRecord]]
+        self, modify: op.Modify, posted: Any, messages: list[tuple[Task, LogRecord]]
     ) -> None:
         posts = zip(starmap(op.Post, op.more_of(modify).posts), posted, strict=True)
         accepted = []
         for post, one in posts:
-            if one.accepted and not self._is_repeat(post, one.id, mail):
+            if one.accepted and not self._is_repeat(post, one.id, messages):
                 accepted.append((one.id, post.name, post.signal_id, post.value, post.by))
         stored = [
             (task.id, one.name, one.id, one.value, one.text)
-            for task, one in mail
+            for task, one in messages
             if one.type == SIGNAL
         ]
         require(sorted(accepted) == sorted(stored), "a signal is lost or made up", accepted, stored)
-        for task in [task for task, one in mail if one.type == SIGNAL]:
+        for task in [task for task, one in messages if one.type == SIGNAL]:
             is_dead = task.is_dead_lettered() or task.is_cancelled() or _is_over(task)
             require(not is_dead, "a workflow that cannot read accepts a signal", task.row())
 
-    def _is_repeat(self, post: op.Post, id_: str, mail: list[tuple[Task, LogRecord]]) -> bool:
+    def _is_repeat(self, post: op.Post, id_: str, messages: list[tuple[Task, LogRecord]]) -> bool:
         """Return whether an accepted post has rightly stored nothing. Require that no repeat reaches another workflow."""
         if post.id or not post.signal_id:
             return False
         signal, now_ms = (post.queue, post.key, post.name, post.signal_id), self._machine.now_ms
         first, until_ms = self._delivered.get(signal, ("", 0))
-        if not any(task.id == id_ and record.type == SIGNAL for task, record in mail):
+        if not any(task.id == id_ and record.type == SIGNAL for task, record in messages):
             return first == id_ or (self._has_started_over and not first)
         original = self._machine.tasks.get(first)
         is_forked = original and OptionalFields(*original.shared.optional).reason_code == "forked"
@@ -160,7 +160,7 @@ class MailChecker:
     # --- children --------------------------------------------------------------------------------
 
     def _check_outcomes(
-        self, modify: op.Modify, by_id: dict[str, Task], mail: list[tuple[Task, LogRecord]]
+        self, modify: op.Modify, by_id: dict[str, Task], messages: list[tuple[Task, LogRecord]]
     ) -> None:
         for insert in starmap(op.Insert, modify.inserts):
             if parent_id := op.InsertOptions(*insert.options).parent:
@@ -183,7 +183,7 @@ class MailChecker:
                 )
                 may_wait = code == "incompatible" or owes_undos or _is_over(parent)
                 require(may_wait, "a failed child keeps its parent waiting", child.row())
-        outcomes = [(task, record) for task, record in mail if record.type == OUTCOME]
+        outcomes = [(task, record) for task, record in messages if record.type == OUTCOME]
         found = [(task.id, record.id, record.reason_code) for task, record in outcomes]
         require(
             sorted(found) == sorted(expected),
@@ -237,7 +237,7 @@ class MailChecker:
                 if getattr(options, "after", ()) or is_delayed_again:  # even with its old time
                     self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
-                require(is_read, "a write ignores unread mail", options, self._before[task])
+                require(is_read, "a write ignores an unread message", options, self._before[task])
 
     def _check_sleeps(self) -> None:
         for task, sleep in list(self._sleeps.items()):
@@ -257,7 +257,7 @@ class MailChecker:
     # --- workflows that have begun ---------------------------------------------------------------
 
     def _cancellations(self, modify: op.Modify, by_id: dict[str, Task]) -> list[Task]:
-        """Return the workflows whose cancellation must become mail."""
+        """Return the workflows whose cancellation must go to their inbox."""
         changes = [(by_id[one[0]], op.ChangeOptions(*one[-1])) for one in modify.changes]
         return [
             task
@@ -269,13 +269,15 @@ class MailChecker:
         ]
 
     def _check_live_workflows(
-        self, modify: op.Modify, cancelled: list[Task], mail: list[tuple[Task, LogRecord]]
+        self, modify: op.Modify, cancelled: list[Task], messages: list[tuple[Task, LogRecord]]
     ) -> None:
         for task in cancelled:
             is_awake = task.state() != "delayed" and (task.is_held() or not task.shared.origin)
-            has_mail = self._machine.logs_of(task.id).has_unread_cancel()
-            require(is_awake and has_mail, "a cancellation does not reach a workflow", task.row())
-        told = [task for task, record in mail if record.type == CANCEL]
+            has_messages = self._machine.logs_of(task.id).has_unread_cancel()
+            require(
+                is_awake and has_messages, "a cancellation does not reach a workflow", task.row()
+            )
+        told = [task for task, record in messages if record.type == CANCEL]
         require(set(told) <= set(cancelled), "a workflow is cancelled by nobody", told)
         forced = {one[0] for one in modify.changes if op.ChangeOptions(*one[-1]).force}
         forced |= {one[0] for one in modify.deletes if op.DeleteOptions(*one[-1]).force}

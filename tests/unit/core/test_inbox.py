@@ -1,4 +1,4 @@
-"""Posts, suspensions and statuses: a workflow that waits for mail misses none."""
+"""Posts, suspensions and statuses: a workflow that waits for inbox messages misses none."""
 
 import pytest
 from tests.support.state_machine.task_table import LEASE_MS
@@ -74,7 +74,11 @@ def test_post_leaves_held_and_delayed_workflows_in_their_places(table):
 
 @pytest.mark.parametrize(
     ("header", "sender"),
-    [(op.Header(token="*ops", by="ann"), "ops"), (op.Header(by="ann"), "ann"), ((), "w1")],
+    [
+        (op.RequestHeader(token="*ops", by="ann"), "ops"),
+        (op.RequestHeader(by="ann"), "ann"),
+        ((), "w1"),
+    ],
 )
 def test_post_names_its_sender(table, header, sender):
     table.started()
@@ -84,7 +88,7 @@ def test_post_names_its_sender(table, header, sender):
 
 def test_post_by_key_is_not_repeated_for_the_next_use_of_the_key(table):
     row = table.started(optional=KEYED)
-    header = op.Header("k", b"12345678")
+    header = op.RequestHeader("k", b"12345678")
     first = table.accepted(BY_KEY, header=header)
     table.accepted(deleting(row))
     table.started("next", optional=KEYED)
@@ -111,7 +115,9 @@ def test_post_is_not_accepted_by_workflow_that_ends_first(table, end):
 
 def test_post_is_not_accepted_by_workflow_that_was_cancelled_before_it_began(table):
     table.insert(QUEUE, "flow", kind=WORKFLOW)
-    table.accepted(changing(table.claim_one(QUEUE), cancel="why"), header=op.Header(by="ann"))
+    table.accepted(
+        changing(table.claim_one(QUEUE), cancel="why"), header=op.RequestHeader(by="ann")
+    )
     assert not table.accepted(POST).posted[0].accepted
 
 
@@ -136,7 +142,9 @@ def test_post_needs_permission_on_the_function_also_in_the_dead_letter_queue(
     table, grant, by_id, by_key
 ):
     table.change(table.started(optional=KEYED), queue=QUEUE + "/err", arrival=op.DELAY, err="boom")
-    outcomes = [table.send(post, header=op.Header(grants=[grant])) for post in (POST, BY_KEY)]
+    outcomes = [
+        table.send(post, header=op.RequestHeader(grants=[grant])) for post in (POST, BY_KEY)
+    ]
     assert [getattr(outcome, "code", "") for outcome in outcomes] == [by_id, by_key]
 
 
@@ -147,14 +155,14 @@ def test_parts_of_lists_the_recipients_of_posts():
 @pytest.mark.parametrize(
     ("seen", "state"), [(0, "ready"), (1, "suspended"), (2, "ready"), (None, "ready")]
 )
-def test_suspend_makes_workflow_ready_unless_it_has_seen_exactly_its_mail(table, seen, state):
+def test_suspend_makes_workflow_ready_unless_it_has_seen_exactly_its_messages(table, seen, state):
     row = table.started()
     table.accepted(POST)
     table.accepted(suspending(row, seen))
     assert table.state() == state
 
 
-def test_suspend_without_seen_takes_trimmed_mail_as_read(table):
+def test_suspend_without_seen_takes_trimmed_messages_as_read(table):
     row = table.started()
     table.accepted(POST)
     table.accepted(op.Trim("flow", "inbox", 1), suspending(row, None))
@@ -202,10 +210,10 @@ def test_suspension_ends_with_a_nack(table):
 
 
 @pytest.mark.parametrize(("part", "end"), [("delete", deleting), ("change", changing)])
-def test_seen_refuses_other_writes_after_later_mail(table, part, end):
+def test_seen_refuses_other_writes_after_later_messages(table, part, end):
     row = table.started()
     table.accepted(POST)
-    failed = FailedPart(part, 0, "flow", "unread_mail", row.version)
+    failed = FailedPart(part, 0, "flow", "unread_messages", row.version)
     assert table.refused(request(end(row, seen=0))) == (failed,)
     table.accepted(end(row, seen=1))
 

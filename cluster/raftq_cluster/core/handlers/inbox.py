@@ -1,18 +1,18 @@
-"""Post signals to a workflow's inbox, and let its holder wait for mail without losing a wake-up.
+"""Post signals to a workflow's inbox, and let its holder wait for messages without losing a wake-up.
 
-*Mail* is a record in the inbox: a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). All
-of it goes through ``State.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
+An *inbox message* is a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). Each
+one goes through ``State.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
 
-A holder reads the inbox outside the log, so mail can arrive before its next change is applied. The change therefore says
-how far the holder has read (``seen``). After later mail, a suspension makes the task ready instead, and any other change
-or delete is refused. So a suspended task has no unread mail, and a workflow does not end with a signal unanswered.
+A holder reads the inbox outside the log, so a message can arrive before its next change is applied. The change therefore says
+how far the holder has read (``seen``). After a later message, a suspension makes the task ready instead, and any other change
+or delete is refused. So a suspended task has no unread message, and a workflow does not end with a signal unanswered.
 
 A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
 signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
 If the key is free, the signal goes to the workflow that its modification inserts, unless it is such a repeat.
 
 A full journal fails its workflow, so a sender must be refused before that. The inbox has a limit. The holder moves all
-mail into the journal, and only it knows how much of that the body has not read. If that is too much, its append names the
+messages into the journal, and only it knows how many of them the body has not read. If they are too many, its append names the
 signals that the body still wants (``only_signals``).
 """
 
@@ -30,11 +30,11 @@ from raftq_cluster.core.field_types import (
     reason_code_of,
     with_fields,
 )
-from raftq_cluster.core.log_records import MAIL_BYTES, SIGNAL, LogRecord
+from raftq_cluster.core.log_records import MESSAGE_BYTES, SIGNAL, LogRecord
 from raftq_cluster.core.outcomes import (
     CHANGE,
     DELETE,
-    UNREAD_MAIL,
+    UNREAD_MESSAGES,
     FailedPart,
     Modified,
     Posted,
@@ -71,7 +71,7 @@ _STATUS_TOO_LARGE: Final = Refused(
 
 
 def sender_of(operation: op.Modify) -> str:
-    """Return who sends the mail of a modification. A token's name comes first, because no client can choose it."""
+    """Return who sends the inbox messages of a modification. A token's name comes first, because no client can choose it."""
     header = op.header_of(operation)
     return header.token.removeprefix(op.UNLIMITED) or header.by or operation.claimant
 
@@ -143,13 +143,13 @@ def receipt(task: Recipient) -> Posted:
 def bytes_of(post: op.Post, operation: op.Modify) -> int:
     """Return what a post adds to its inbox."""
     texts = post.name + post.signal_id + post.by + sender_of(operation)
-    return MAIL_BYTES + len(post.value) + len(texts.encode())
+    return MESSAGE_BYTES + len(post.value) + len(texts.encode())
 
 
 def backlog_refusal(
     state: State, operation: op.Modify, tasks: Sequence[Recipient]
 ) -> Refused | None:
-    """Refuse the posts to the ``tasks`` if one of these has too much unread mail."""
+    """Refuse the posts to the ``tasks`` if one of these has too many unread messages."""
     sizes: dict[str, int] = {}
     changed = {change[CHANGE_ID] for change in operation.changes}  # a dead letter may be requeued
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
@@ -231,7 +231,7 @@ def refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
 
 
 def failures(state: State, operation: op.Modify) -> list[FailedPart]:
-    """Return the changes and deletes that mail has overtaken. Their tasks must exist."""
+    """Return the changes and deletes that an inbox message has overtaken. Their tasks must exist."""
     parts: list[tuple[str, int, str, int | None]] = []
     for position, change in enumerate(operation.changes):
         options = op.ChangeOptions(*change[CHANGE_OPTIONS])
@@ -241,7 +241,7 @@ def failures(state: State, operation: op.Modify) -> list[FailedPart]:
     for position, (id_, _, delete_options) in enumerate(operation.deletes):
         parts.append((DELETE, position, id_, op.DeleteOptions(*delete_options).seen))
     return [
-        FailedPart(part, position, id_, UNREAD_MAIL, state.tasks[id_].version)
+        FailedPart(part, position, id_, UNREAD_MESSAGES, state.tasks[id_].version)
         for part, position, id_, seen in parts
         if seen is not None and seen != state.logs_of(id_).inbox.end
     ]
@@ -251,7 +251,7 @@ def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.Change
     """Return the result of a change, ``new``, with its suspension set or cleared.
 
     A change that leaves a task in its place, such as a new priority, keeps the suspension. Otherwise the task would
-    sleep through its mail.
+    sleep through its inbox messages.
     """
     was_suspended = is_suspended(old.optional)
     is_delayed = (
@@ -260,7 +260,7 @@ def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.Change
     suspended = is_delayed and (options.suspend or (was_suspended and new.at == old.at))
     if suspended and options.suspend:
         inbox = state.logs_of(old.id).inbox
-        # Not only "less than": a store that was restored from a backup has lost mail that the holder has seen.
+        # Not only "less than": a store that was restored from a backup has lost messages that the holder has seen.
         if inbox.end != (inbox.start if options.seen is None else options.seen):
             suspended, new = False, new._replace(at=state.now_ms)
     if suspended == was_suspended:
