@@ -237,6 +237,8 @@ class InboxChecker:
                 if getattr(options, "after", ()) or is_delayed_again:  # even with its old time
                     self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
+                if not is_read and (id_, "journal") in [it[:2] for it in op.more_of(modify).trims]:
+                    is_read = options.seen < self._before[task].inbox_end  # a restart
                 require(is_read, "a write ignores an unread message", options, self._before[task])
 
     def _check_sleeps(self) -> None:

@@ -18,7 +18,8 @@ class Append:
 
     ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal. The task's version
     does not matter, and stays as it is. With ``claims=0``, you append to a task that was never claimed.
-    Until the next append, the task accepts ``only_signals`` with these names, at most 100; by default, all.
+    Until the next append, the task accepts ``only_signals`` with these names, at most 100; by default, all. If the first
+    name is ``*``, it accepts all except the listed ones.
     """
 
     id: str

@@ -218,8 +218,9 @@ class Change(Document):
     ``reason_code`` tells programs the cause of ``cancel``, or else of ``err``. It lasts as long as that text.
 
     ``seen`` is the end of the task's inbox when you last read it. If a message has arrived since, the change is refused. With
-    ``suspend``, it is applied, and the task is ready as soon as it has a further message. ``status`` stores up to 32 KiB of
-    JSON beside the task's logs. ``result`` is as in a delete.
+    ``suspend``, it is applied, and the task is ready as soon as it has a further message. If the request trims the task's
+    journal, only a cancellation refuses it. ``status`` stores up to 32 KiB of JSON beside the task's logs. ``result`` is as in
+    a delete.
     """
 
     id: Id
@@ -273,7 +274,8 @@ class Append(Document):
     you append to a task that was never claimed, or that the request inserts. Several appends to one task need
     consecutive positions.
 
-    With ``only_signals``, signals with other names are refused with ``store_full`` until the next append.
+    With ``only_signals``, signals with other names are refused with ``store_full`` until the next append. If
+    the first name is ``*``, the listed ones are refused instead.
     """
 
     id: Id

@@ -50,8 +50,12 @@ class Endings:
     def sleep(self, machine: WorkflowMachine, now_ms: int, refusal: str) -> Completion:
         """Release the task until its next timer or retry. ``refusal`` says why children could not be enqueued."""
         waits = status.waits_of(machine, now_ms, is_held=False)
-        waits.problem = self._problem("children_refused", refusal, now_ms) if refusal else None
-        latest = now_ms + (REFUSAL_PAUSE_MS if refusal else MAX_SLEEP_MS)
+        latest = now_ms + MAX_SLEEP_MS
+        if refusal:
+            waits.problem = self._problem("children_refused", refusal, now_ms)
+            latest = now_ms + REFUSAL_PAUSE_MS
+        elif waits.phase == "restarting" and waits.problem is None:
+            latest = machine.restarted_ms + status.RESTART_WAIT_MS
         if machine.is_deadlocked():
             waits.problem = self._problem("deadlocked", DEADLOCKED, now_ms)
             latest = now_ms + DEADLOCK_PAUSE_MS

@@ -220,6 +220,9 @@ class BaseFlow:
 
         The id stays, and so do unread signals and the ids of the last 1,000 that were read, with the newest 256 KiB of
         their replies. Undos are dropped, and updates that the body has received and not answered stay unanswered.
+
+        The body's other tasks and its timers are cancelled. Steps and children that it has not awaited run to their end
+        first, and no signal is read meanwhile. Start work that may take long with ``enqueue``.
         """
         _, insert = self._workflow._prepare(args, kwargs)
         values.to_raw(insert.value)  # refuses arguments that are too large

@@ -296,6 +296,8 @@ class Journal:
             has_results = any(isinstance(it, wire.Done) for it in draft.entry.events)
             if isinstance(error, Overloaded) and is_cancelled and not has_results:
                 return self.completion(ending)  # a cancellation needs no space
+            if isinstance(error, DependencyError) and ending.kind != "released":
+                self.only_signals = ()  # or steady traffic would refuse the end each time
             await self.append(draft)
         elif isinstance(error, Overloaded):
             raise self._pause_for(error)

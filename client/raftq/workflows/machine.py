@@ -135,6 +135,7 @@ class WorkflowMachine:
     """The state of one workflow. Close it after use."""
 
     started_ms = 0  # when this task began the body
+    restarted_ms = 0  # when the body called ``restart``
     progress = b"null"  # as JSON
     outcome: Outcome | None = None
     is_cancel_requested = has_timed_out = is_replaying = False
@@ -201,7 +202,7 @@ class WorkflowMachine:
         ] = {}  # ``JournalEntry.read`` of the replayed journal
         self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
         self._dropped_ids: set[str] = set()
-        self._backlog = SignalBacklog()
+        self.backlog = SignalBacklog()
 
     # --- for the runner -------------------------------------------------------------------------
 
@@ -350,7 +351,7 @@ class WorkflowMachine:
 
     def accepted_signals(self) -> tuple[str, ...] | None:
         """Return the names of the signals that the journal has room for, or None for all."""
-        return self._backlog.accepted(name for names in self.receivers.values() for name in names)
+        return self.backlog.accepted(name for names in self.receivers.values() for name in names)
 
     def is_duplicate(self, event: Event) -> bool:
         """Return whether an event is a signal that the workflow has seen before."""
@@ -507,7 +508,8 @@ class WorkflowMachine:
             )
             for part in parts
         ]
-        return [*self._signals.values(), *seen]
+        asked = self.backlog.asked()
+        return [*self._signals.values(), *seen, *([wire.Asked(asked)] if asked else [])]
 
     def close(self) -> None:
         """End the body's coroutines. Their ``finally`` blocks run, but begin no commands."""
@@ -567,12 +569,12 @@ class WorkflowMachine:
 
     def take_signal(self, types: Mapping[str, Any]) -> TakenSignal | None:
         """Return the oldest unread signal with a name in ``types``. Drop those that have another type."""
-        self._backlog.note_receive(types)
+        self.backlog.note_receive(types)
         while arrival := next((at for at, it in self._signals.items() if it.name in types), 0):
             signal = self._signals.pop(arrival)
             type_ = types[signal.name]
             self._refresh_id(signal)
-            self._backlog.add(signal, -1)
+            self.backlog.add(signal, -1)
             self._signals_taken[signal.name] += 1
             which = f"{self._signals_taken[signal.name]} {signal.name}"
             was_accepted = self._recorded_signals.get(which)
@@ -598,7 +600,7 @@ class WorkflowMachine:
 
     def _drop(self, signal: wire.Signal) -> None:
         self._dropped_ids.add(signal.identity())
-        self._backlog.discard(signal)
+        self.backlog.discard(signal)
 
     def _refresh_id(self, signal: wire.Signal) -> None:
         if identity := signal.identity():
@@ -706,6 +708,7 @@ class WorkflowMachine:
         if isinstance(error, Restart | asyncio.CancelledError) and self.is_cancel_requested:
             return Outcome("failed", self._overflow) if self._overflow else Outcome("cancelled")
         if isinstance(error, Restart):
+            self.restarted_ms = self.loop.now_ms
             return Outcome("restarted", error.args[0])
         return Outcome("failed", error)
 
@@ -729,18 +732,21 @@ class WorkflowMachine:
         if signal.id:
             self._signal_ids[signal.identity()] = signal.digest()
         self._signals[self.loop.runs] = signal
-        self._backlog.add(signal)
+        self.backlog.add(signal)
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():
                 receiver.set_result(None)
 
     def _on_duplicate(self, _: wire.Duplicate) -> None:
-        self._backlog.discard(None)
+        self.backlog.discard(None)
 
     def _on_seen(self, seen: wire.Seen) -> None:
         self._signal_ids |= zip_longest(seen.ids, seen.digests, fillvalue="")
         self._dropped_ids.update(seen.dropped)
         self.replies.earlier.update(zip(seen.ids, seen.replies, strict=False))
+
+    def _on_asked(self, asked: wire.Asked) -> None:
+        self.backlog.note_receive(asked.names)
 
     def _on_retry(self, retry: wire.Retry) -> None:
         command = self.open[retry.number]

@@ -2,16 +2,21 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 import msgspec
 
 from raftq.wire.journal import entries as wire
-from raftq.wire.workflows import MAX_NAME_CHARS
+from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 
 # A body does not see dropped and duplicate signals, so it cannot restart because of them.
 MAX_UNCONSUMED_BYTES: Final = wire.MAX_JOURNAL_BYTES // 2
+# Of unread signals. A restart carries them in one request, so these must stay well below that request's limit.
+MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4  # once all have ``MAX_UNREAD_BYTES``
+MAX_BYTES_OF_ANY_NAMES: Final = (
+    2 * wire.MAX_UNREAD_BYTES
+)  # then the body must have asked for a name
 
 
 def _size_of(signal: wire.Signal) -> int:
@@ -22,28 +27,43 @@ class SignalBacklog:
     """Counts the signals in one journal that the body has not consumed."""
 
     def __init__(self) -> None:
-        self._unread = Counter[str]()  # by name
+        self._bytes_by_name = Counter[str]()  # of the unread ones
         self._unread_bytes = self._discarded_bytes = 0
-        self._asked: dict[str, None] = {}
+        self._asked: dict[str, None] = {}  # the latest comes last
 
     def add(self, signal: wire.Signal, count: int = 1) -> None:
         """Count an unread signal; with a ``count`` of -1, undo that."""
-        self._unread[signal.name] += count
-        self._unread_bytes += count * _size_of(signal)
+        size_bytes = count * _size_of(signal)
+        self._bytes_by_name[signal.name] += size_bytes
+        self._unread_bytes += size_bytes
 
     def discard(self, signal: wire.Signal | None) -> None:
         """Count a dropped signal, or a duplicate if it is None."""
         self._discarded_bytes += wire.SIGNAL_BYTES if signal is None else _size_of(signal)
 
     def note_receive(self, names: Iterable[str]) -> None:
-        self._asked |= dict.fromkeys(names)
+        for name in names:
+            self._asked[name] = self._asked.pop(name, None)
+
+    def asked(self) -> list[str]:
+        """Return the names that the body has asked for most recently, also before a restart. The latest comes last."""
+        return [it for it in self._asked if len(it) <= MAX_NAME_CHARS][-wire.MAX_LISTED :]
+
+    def flooded(self) -> list[str]:
+        """Return the names that are refused because of their own backlog."""
+        if self._unread_bytes < wire.MAX_UNREAD_BYTES:
+            return []
+        return [name for name, it in self._bytes_by_name.items() if it >= MAX_BYTES_PER_NAME]
 
     def accepted(self, awaited: Iterable[str]) -> tuple[str, ...] | None:
         """Return the names for ``Append.only_signals``. Earlier receives count too, because a body may poll."""
         if self._unread_bytes + self._discarded_bytes >= MAX_UNCONSUMED_BYTES:
             return ()
-        if self._unread_bytes < wire.MAX_UNREAD_BYTES:
-            return None
-        names = dict.fromkeys(chain(awaited, islice(reversed(self._asked), wire.MAX_LISTED)))
-        wanted = [it for it in names if not self._unread[it] and len(it) <= MAX_NAME_CHARS]
+        flooded = self.flooded()
+        if self._unread_bytes < MAX_BYTES_OF_ANY_NAMES:
+            return (ANY_SIGNAL, *flooded) if flooded else None
+        names = dict.fromkeys(chain(awaited, reversed(self.asked())))
+        wanted = [
+            it for it in names if it not in (ANY_SIGNAL, *flooded) and len(it) <= MAX_NAME_CHARS
+        ]
         return tuple(wanted[: wire.MAX_LISTED])

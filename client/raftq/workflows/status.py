@@ -15,6 +15,7 @@ from raftq.wire.journal.entries import MAX_LISTED
 from raftq.workflows.machine import CHILD_KINDS, Command, WorkflowMachine
 from raftq.workflows.signal_types import describe_types
 
+RESTART_WAIT_MS: Final = 10_000  # a restart that waits longer for unawaited work is a problem
 _MAX_STEPS: Final = 10  # distinct names in a status
 _MAX_NAME_CHARS: Final = 200  # of each
 
@@ -36,6 +37,7 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
         children=[it.row.child for it in commands if it.kind in CHILD_KINDS][:MAX_LISTED],
         until=min((max(1, it.at) for it in commands if it.kind in ("timer", "step")), default=0),
         steps=list(dict.fromkeys(running))[:_MAX_STEPS],
+        refused=machine.backlog.flooded(),
     )
     if (total := counts.total()) > 1:
         waits.children_total = total
@@ -47,12 +49,21 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
         waits.phase = "compensating"
     elif machine.is_cancel_requested:
         waits.phase = "cancelling"
+    elif machine.restarted_ms:
+        waits.phase = "restarting"
+    if waits.phase == "restarting" and now_ms >= machine.restarted_ms + RESTART_WAIT_MS:
+        work = dict.fromkeys(wire.short_name(it.row.name) or "a timer" for it in commands)
+        text = f"the workflow reads no signals until its restart, which waits for {', '.join(work)[:_MAX_NAME_CHARS]}"
+        waits.problem = wire.StuckReason("restart_blocked", text, machine.restarted_ms)
     return waits
 
 
 def fields_of(waits: wire.Waits) -> dict[str, Any]:
     """Return the arguments of ``Task.change`` that store a status. The error begins like that of a failed workflow."""
-    if waits.problem is not None:
+    # A step that holds up a restart remains the error, so that a requeue retries it.
+    if waits.problem is not None and not (
+        waits.failing and waits.problem.code == "restart_blocked"
+    ):
         return {"status": waits, "err": waits.problem.text}
     if waits.failing is None:
         return {"status": waits, "err": ""}

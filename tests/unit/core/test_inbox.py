@@ -218,6 +218,16 @@ def test_seen_refuses_other_writes_after_later_messages(table, part, end):
     table.accepted(end(row, seen=1))
 
 
+def test_seen_refuses_a_restart_only_after_a_cancellation_or_a_restore(table):
+    row, restart = table.started(), op.Trim("flow", "journal", 1)
+    table.accepted(POST)
+    assert table.refused(request(restart, changing(row, seen=2)))
+    assert table.refused(request(op.Trim("flow", "inbox", 0), changing(row, seen=0)))
+    (row,) = table.accepted(restart, table.appending(row), changing(row, seen=0)).changed
+    table.accepted(changing(row, cancel="withdrawn"), header=op.RequestHeader(by="ann"))
+    assert table.refused(request(restart, changing(table.task("flow"), seen=1)))
+
+
 def test_status_lasts_until_it_is_replaced_or_the_workflow_ends(table):
     row = table.started()
     for fields, status in (

@@ -26,6 +26,13 @@ def test_post_is_refused_unless_a_workflow_with_a_backlog_waits_for_it():
     assert table.accepted(signal("paid")).posted[0].accepted
 
 
+def test_post_is_refused_only_for_the_listed_names_after_a_star():
+    table = WorkflowTable()
+    table.accepted(table.appending(table.started())._replace(only_signals=("*", "comment")))
+    assert "has not consumed" in str(table.send(signal("comment")))
+    assert table.accepted(signal("paid")).posted[0].accepted
+
+
 def test_retry_of_post_by_key_reaches_no_later_use_of_the_key():
     table, key = WorkflowTable(), OptionalFields(key="k")
     post = op.Post("", QUEUE, "k", "paid", b"1", "click")

@@ -4,6 +4,7 @@ import pytest
 
 import raftq
 from raftq.testing import InMemoryApp
+from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq_cluster.core.tables.first_versions import SLOTS
 
 
@@ -24,3 +25,11 @@ def jobs(app):
 @pytest.fixture
 def log():
     return []
+
+
+@pytest.fixture
+def impatient():
+    """A send raises at once instead of waiting for capacity."""
+    token = WAITS_FOR_CAPACITY.set(False)
+    yield
+    WAITS_FOR_CAPACITY.reset(token)

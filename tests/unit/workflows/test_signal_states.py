@@ -9,7 +9,6 @@ import pytest
 
 import raftq
 from raftq.client import calls
-from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.wire.journal import entries as wire
 from raftq.workflows.signal_types import MAX_TYPES, describe_types
 from raftq_cluster.service.workflows import signals
@@ -220,14 +219,6 @@ def test_describe_types_is_bounded_and_survives_types_without_schema():
         None,
         {"type": "boolean"},
     ]
-
-
-@pytest.fixture
-def impatient():
-    """A send raises at once instead of waiting for capacity."""
-    token = WAITS_FOR_CAPACITY.set(False)
-    yield
-    WAITS_FOR_CAPACITY.reset(token)
 
 
 def flood(handle, name, between=lambda: None, **options):

@@ -154,6 +154,12 @@ class Seen(_Event):
     """For each of ``ids``, its reply if it is an update."""
 
 
+class Asked(_Event):
+    """The names of the signals that the body has asked for before a restart."""
+
+    names: list[str]
+
+
 class Redo(_Event):
     """Unfinished commands begin again, and so do the failed ones in ``numbers``: after a requeue or a fork."""
 
@@ -233,6 +239,7 @@ Event: TypeAlias = (
     | Duplicate
     | Cancel
     | Seen
+    | Asked
     | Redo
     | Full
     | Forked
@@ -326,9 +333,9 @@ class JournalEntry(Struct, omit_defaults=True):
 
 
 class StuckReason(Struct):
-    """Why a workflow cannot continue: no worker's code matches its journal, its children are refused, or a deadlock."""
+    """Why a workflow cannot continue: no worker's code matches, its children are refused, a deadlock, or a restart waits."""
 
-    code: Literal["code_changed", "children_refused", "deadlocked"]
+    code: Literal["code_changed", "children_refused", "deadlocked", "restart_blocked"]
     text: str
     since: int
 
@@ -367,7 +374,9 @@ class Waits(Struct, omit_defaults=True):
     """The children since the workflow last had none, with those that a map has yet to begin."""
     children_done: int = 0
     children_failed: int = 0
-    phase: Literal["", "cancelling", "compensating"] = ""
+    phase: Literal["", "cancelling", "compensating", "restarting"] = ""
+    refused: list[str] = field(default_factory=list)
+    """The names of the signals that are refused, because too many of them are unread."""
 
 
 decode_entry: Final = msgspec.json.Decoder(JournalEntry).decode

@@ -6,6 +6,8 @@ one goes through ``State.post``, which makes a *suspended* task ready. That is a
 A holder reads the inbox outside the log, so a message can arrive before its next change is applied. The change therefore says
 how far the holder has read (``seen``). After a later message, a suspension makes the task ready instead, and any other change
 or delete is refused. So a suspended task has no unread message, and a workflow does not end with a signal unanswered.
+A *restart* is a change whose modification trims the journal. It leaves the inbox to the next run, so only a cancellation
+refuses it: the next run would not have the undos.
 
 A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
 signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
@@ -13,7 +15,7 @@ If the key is free, the signal goes to the workflow that its modification insert
 
 A full journal fails its workflow, so a sender must be refused before that. The inbox has a limit. The holder moves all
 messages into the journal, and only it knows how many of them the body has not read. If they are too many, its append names the
-signals that the body still wants (``only_signals``).
+signals that the body still wants (``only_signals``), or ``*`` followed by those that it does not want.
 """
 
 from collections.abc import Sequence
@@ -30,7 +32,7 @@ from raftq_cluster.core.field_types import (
     reason_code_of,
     with_fields,
 )
-from raftq_cluster.core.log_records import MESSAGE_BYTES, SIGNAL, LogRecord
+from raftq_cluster.core.log_records import JOURNAL, MESSAGE_BYTES, SIGNAL, LogRecord
 from raftq_cluster.core.outcomes import (
     CHANGE,
     DELETE,
@@ -55,6 +57,7 @@ Recipient: TypeAlias = Task | op.Insert
 
 MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.journal.entries``
 _RECORD_BYTES: Final = 400  # likewise: counted for each record, which limits their number
+_ALL_EXCEPT: Final = ("*",)  # at the start of ``only_signals``
 _RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
 _NO_RELEASE: Final = Refused(
     "invalid", "suspend needs an arrival time or a delay, and cannot go with a move or with after"
@@ -162,7 +165,8 @@ def backlog_refusal(
                 inbox.end - inbox.start
             )
         sizes[task.id] += _RECORD_BYTES + bytes_of(post, operation)
-        is_wanted = logs.only_signals is None or post.name in logs.only_signals
+        names = logs.only_signals
+        is_wanted = names is None or (post.name in names) != (names[:1] == _ALL_EXCEPT)
         if sizes[task.id] > MAX_UNREAD_BYTES or not is_wanted:
             why = f", and the workflow {task.id} has too many signals that it has not consumed"
             return store_full("max_unread_bytes", MAX_UNREAD_BYTES, why)
@@ -243,8 +247,16 @@ def failures(state: State, operation: op.Modify) -> list[FailedPart]:
     return [
         FailedPart(part, position, id_, UNREAD_MESSAGES, state.tasks[id_].version)
         for part, position, id_, seen in parts
-        if seen is not None and seen != state.logs_of(id_).inbox.end
+        if seen is not None
+        and seen != state.logs_of(id_).inbox.end
+        and not (part == CHANGE and _may_restart(state, operation, id_, seen))
     ]
+
+
+def _may_restart(state: State, operation: op.Modify, id_: str, seen: int) -> bool:
+    logs = state.logs_of(id_)
+    is_restart = any(trim[0] == id_ and trim[1] == JOURNAL for trim in op.more_of(operation).trims)
+    return is_restart and logs.cancel_end <= seen < logs.inbox.end
 
 
 def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.ChangeOptions) -> TaskRow:

@@ -31,8 +31,8 @@ export const timelineSection = ({ steps = [], signal_waits: waits = [] }, note) 
 export const signalsOf = ({ signals = [] }, json) => signals.length > 0 && signalsSection(signals, json)
 
 export function stuckNotice({ waits: { problem } = {} }, { do: next }) {
-  const title = { code_changed: 'It does not match the deployed code', deadlocked: 'It is deadlocked' }[problem?.code]
-    ?? 'Its children are refused'
+  const title = { code_changed: 'It does not match the deployed code', deadlocked: 'It is deadlocked',
+    restart_blocked: 'Its restart is waiting' }[problem?.code] ?? 'Its children are refused'
   return problem && html`<div class="notices">${
     notice('warning', title, problem.text, next && html`<p><b>Next step:</b> ${next}</p>`)}</div>`
 }

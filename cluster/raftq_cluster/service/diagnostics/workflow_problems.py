@@ -1,7 +1,8 @@
 """Report the workflows that cannot continue, although nothing of them fails. For ``diagnostics.problems``.
 
 * ``code_mismatch``: no worker's code matches a workflow's journal, or a job's arguments.
-* ``workflows_blocked``: a workflow waits for a dead-lettered child, its children are refused, or it is deadlocked.
+* ``workflows_blocked``: a workflow waits for a dead-lettered child, its children are refused, it is deadlocked, or its
+  restart waits for unawaited work.
 
 Such a workflow, or its child, has an error. So the search begins with the index of errors, and its cost does not grow
 with the number of healthy workflows.
@@ -126,7 +127,7 @@ async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
 def _stuck_problems(
     queue: str, found: Sequence[_Stuck], now_ms: int
 ) -> Iterator[tuple[Problem, list[_Stuck]]]:
-    for code in ("code_changed", "children_refused", "deadlocked"):
+    for code in ("code_changed", "children_refused", "deadlocked", "restart_blocked"):
         stuck = [item for item in found if item.reason.code == code]
         since = min([item.reason.since for item in stuck], default=now_ms)
         if not stuck or now_ms - since < STUCK_MS:
@@ -144,6 +145,9 @@ def _stuck_problems(
         if code == "deadlocked":
             problem.what, problem.why = f"Workflows of {queue} are deadlocked", f"{why}."
             problem.do = "deploy code that waits through its flow, or cancel them: raftq cancel ID"
+        elif code == "restart_blocked":
+            problem.what, problem.why = f"Workflows of {queue} cannot restart", f"{why}."
+            problem.do = "raftq get ID says why that work has not ended; to let work outlive a restart, start it with flow.enqueue"
         elif code == "code_changed":
             is_workflow = stuck[0].is_workflow
             problem.kind = "code_mismatch"

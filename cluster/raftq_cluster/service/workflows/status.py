@@ -38,6 +38,11 @@ def status_text(task: wire.Task, waits: Waits | None, now_ms: int) -> str:
         is_incompatible = task.reason_code == "incompatible"
         return OTHER_CODE_SUFFIX.removeprefix("is ") if is_incompatible else first_line(task.err)
     text = "; ".join(_activities(task, waits)) or _idle_text(task, waits, now_ms)
+    text += (
+        f"; refusing signal {_listed(waits.refused, 'and')}: too many are unread"
+        if waits.refused
+        else ""
+    )
     return f"{waits.phase}: {text}" if waits.phase else text
 
 
