@@ -10,6 +10,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
+from raftq_cluster.net.anonymous_budget import AnonymousBudget, Gate
 from raftq_cluster.net.tls_listener import TlsListener, TlsOptions
 
 BACKLOG: Final = 1_024  # connections that the kernel queues until they are accepted
@@ -45,21 +46,26 @@ async def listen(
     host: str,
     port: int,
     tls: TlsOptions | None = None,
+    budget: AnonymousBudget | None = None,
 ) -> Listener:
     """Start listening; with port 0, the system chooses a free port. With ``tls``, connections must use TLS.
+
+    Connections use ``budget`` until their clients have authenticated. Without one, the TLS handshakes of this port have
+    a budget of their own.
 
     Raises:
         OSError: the address cannot be listened on.
     """
     loop = asyncio.get_running_loop()
+    plain = factory if budget is None else lambda: Gate(budget, factory())
     server = await loop.create_server(
-        factory, host, port, backlog=_ASYNCIO_BACKLOG, start_serving=tls is None
+        plain, host, port, backlog=_ASYNCIO_BACKLOG, start_serving=tls is None
     )
     if tls is not None:
         # Asyncio has only bound the sockets. TlsListener accepts connections on duplicates of them.
         sockets = [_duplicate_listening(listening) for listening in server.sockets]
         server.close()
-        return TlsListener(sockets, factory, tls)
+        return TlsListener(sockets, factory, tls, budget)
     for listening in server.sockets:
         with listening.dup() as duplicate:  # asyncio's socket wrapper has no ``listen`` method
             duplicate.listen(BACKLOG)

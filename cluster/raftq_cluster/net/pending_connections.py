@@ -27,11 +27,11 @@ class PendingConnections(Generic[T]):
 
     def add(self, item: T, address: str) -> None:
         """Add a connection. It must not be present already, or it would be counted twice."""
-        self._by_network.setdefault(_network_of(address), {})[item] = None
+        self._by_network.setdefault(network_of(address), {})[item] = None
         self._count += 1
 
     def remove(self, item: T, address: str) -> None:
-        self._remove_from(_network_of(address), item)
+        self._remove_from(network_of(address), item)
 
     def _remove_from(self, network: str, item: T) -> None:
         items = self._by_network.get(network, {})
@@ -49,7 +49,7 @@ class PendingConnections(Generic[T]):
         return oldest
 
 
-def _network_of(address: str) -> str:
+def network_of(address: str) -> str:
     """Return an IPv4 address as it is, and the /64 prefix of an IPv6 address, because a host can vary the rest."""
     if ":" not in address or "." in address:  # IPv4, maybe written as IPv6
         return address

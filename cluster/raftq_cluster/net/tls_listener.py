@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from raftq_cluster import platforms
+from raftq_cluster.net.anonymous_budget import AnonymousBudget, Gate
 from raftq_cluster.net.pending_connections import PendingConnections
 
 HANDSHAKE_S: Final = 5.0  # timeout from accepting a connection to the end of its handshake
@@ -49,10 +50,12 @@ class TlsListener:
         sockets: Sequence[socket.socket],
         factory: Callable[[], asyncio.BaseProtocol],
         tls: TlsOptions,
+        budget: AnonymousBudget | None = None,
     ) -> None:
         self.sockets = tuple(sockets)
         self._factory = factory
         self._tls = tls
+        self._budget = budget or AnonymousBudget()
         self._loop = asyncio.get_running_loop()
         self._pending_handshakes: PendingConnections[asyncio.Task[None]] = PendingConnections()
         self._resume_timer: asyncio.TimerHandle | None = None
@@ -106,10 +109,11 @@ class TlsListener:
                 if not await self._admit_if_tls(sock):
                     return
                 # From here on, the transport owns the socket and closes it.
-                await self._loop.connect_accepted_socket(
+                gate = Gate(self._budget, None)
+                await self._loop.connect_accepted_socket(lambda: gate, sock)
+                await gate.start_tls(
                     self._factory,
-                    sock,
-                    ssl=self._tls.context(),
+                    self._tls.context(),
                     ssl_handshake_timeout=HANDSHAKE_S,
                     ssl_shutdown_timeout=SHUTDOWN_S,
                 )

@@ -8,7 +8,8 @@
 The text protocol has no message boundary outside its parser, so its connection does step 3 for the whole stream.
 
 An anonymous request, such as a health check or a sign-in, uses no memory that clients with tokens need. Its body is
-small, and ``connection_limits`` bounds the number of anonymous connections.
+small, and ``connection_limits`` bounds the number of anonymous connections. Their CPU time comes from one budget
+(``net.anonymous_budget``).
 """
 
 from collections.abc import Callable

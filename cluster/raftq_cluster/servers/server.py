@@ -58,7 +58,9 @@ class Server:
         Raises:
             OSError: the address cannot be listened on.
         """
-        self._listener = await listen(self._connect, *self._address, self._tls)
+        requires_token = self._limits.initial_tenant is None
+        budget = self._service.quotas.anonymous_budget if requires_token else None
+        self._listener = await listen(self._connect, *self._address, self._tls, budget)
         self._limits.start_sweeps()
 
     async def stop(self, drain_s: float) -> None:

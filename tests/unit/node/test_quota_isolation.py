@@ -225,6 +225,7 @@ CLIENTS: Final[dict[str, tuple[Greedy, ...]]] = {
     "readers": (follow_events, search_events),
     "received": (send_halves, send_halves_over_grpc),
     "received_unauthenticated": (send_without_token,),
+    "anonymous_budget": (send_without_token,),
     "unread": (leave_answers_unread,),
     "unread_unauthenticated": (send_without_token,),
     "exports": (leave_exports_unread,),

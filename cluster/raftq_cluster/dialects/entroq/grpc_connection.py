@@ -148,6 +148,11 @@ class GrpcConnection(asyncio.Protocol):
         self._read_deadline_s = _NEVER  # by when the client must read, while writing is paused
         self._ping_at_s = self._loop.time() + PING_S
 
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether the client has yet to send a token; see ``net.anonymous_budget``."""
+        return self.tenant is None
+
     # --- the connection -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -334,6 +339,8 @@ class GrpcConnection(asyncio.Protocol):
     def _on_call_done(self, id_: int, stream: _Stream) -> None:
         """Release the resources of a call whose task has ended, even if it was cancelled before it started."""
         del self._streams[id_]
+        if self.tenant is None:
+            self._admission.quotas.anonymous_budget.charge_request()
         self._anonymous_streams -= stream.is_anonymous
         stream.body_memory.release()
         stream.response_memory.release()

@@ -110,6 +110,11 @@ class Connection(web.RequestHandler):
         self.state = IDLE
         self.deadline = _NEVER
 
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether the client has yet to send a token; see ``net.anonymous_budget``."""
+        return self.tenant is None
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Admit the connection, or send an error and give the client a short time to read it."""
         transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
@@ -203,6 +208,8 @@ class Connection(web.RequestHandler):
 
     def request_ended(self) -> None:
         """Set the deadline by which the peer must have read the response or sent another request."""
+        if self.tenant is None:
+            self._quotas.anonymous_budget.charge_request()
         self.state = IDLE
         self._body = None
         self._unsent_bytes = 0

@@ -111,6 +111,11 @@ class Connection(asyncio.Protocol):
         self._is_corked = False  # while a batch starts, so its immediate replies need one write
         self._final_response = b""  # the error to write before closing, if any
 
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether the client has yet to send a token; see ``net.anonymous_budget``."""
+        return self.tenant is None
+
     # --- asyncio.Protocol ---------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

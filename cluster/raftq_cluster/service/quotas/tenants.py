@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftq_cluster.core.operations import UNLIMITED
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.net.anonymous_budget import AnonymousBudget
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.slow_requests import FairScheduler, ThreadScheduler
 from raftq_cluster.service.refusals import refusal_of
@@ -183,6 +184,8 @@ class Quotas:
             min(MAX_UNAUTHENTICATED_BYTES, limits.max_sending_bytes),
             "too many responses without a token have not been read yet",
         )
+        self.anonymous_budget = AnonymousBudget()
+        """The CPU time of the connections without a token, on all client ports."""
         self.exports = Quota("max_exports", limits.max_exports, "other exports are running")
         self.slow_reads: dict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(MAX_SLOW_READS)
