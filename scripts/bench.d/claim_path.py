@@ -35,7 +35,7 @@ async def ask_text(streams: Streams, verb: str, body: bytes) -> bytes:
 
 async def ask_http(streams: Streams, verb: str, body: bytes) -> bytes:
     reader, writer = streams
-    head = f"POST /v1/{verb} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
+    head = f"POST /v1/{verb} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
     writer.write(head.encode() + body)
     fields = (await reader.readuntil(b"\r\n\r\n")).lower()
     length = fields.partition(b"content-length: ")[2].partition(b"\r\n")[0]

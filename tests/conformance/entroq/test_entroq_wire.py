@@ -208,7 +208,9 @@ async def test_tasks_shows_bytes_of_other_dialects_as_base64() -> None:
 
 async def test_truncated_body_is_rejected() -> None:
     async with serving() as node, node.peer() as peer:
-        head = b"POST /api/v0/modify HTTP/1.1\r\nHost: n\r\nTransfer-Encoding: chunked\r\n\r\n"
+        head = (
+            b"POST /api/v0/modify HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+        )
         await peer.send(head + b"zz\r\n")
         answer = await peer.answer()
         assert answer.status == 400

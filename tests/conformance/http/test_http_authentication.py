@@ -144,7 +144,7 @@ async def test_changed_permissions_apply_to_waits_and_open_connections(
 
 async def test_expect_continue_requires_authentication(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, caller=["all:*"])
-    head = b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: 9\r\n"
+    head = b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 9\r\n"
     async with http_node.serving(tokens=tokens.store) as node, node.peer() as peer:
         await peer.send(head + b"Content-Type: application/json\r\n\r\n")
         assert (await peer.answer(with_body=False)).status == 401

@@ -276,7 +276,7 @@ async def test_backup_over_http_1_0_resets_the_connection_unless_it_is_complete(
             patch("raftq_cluster.service.backup.export_file", lambda *_, **__: export()),
             patch.object(web.StreamResponse, "prepare", prepare),
         ):
-            writer.write(b"GET /v1/backup HTTP/1.0\r\nHost: node\r\n\r\n")
+            writer.write(b"GET /v1/backup HTTP/1.0\r\nHost: localhost\r\n\r\n")
             await reader.readuntil(b"first")
             has_head.set()
             (rest,) = await asyncio.gather(reader.read(), return_exceptions=True)
@@ -285,7 +285,9 @@ async def test_backup_over_http_1_0_resets_the_connection_unless_it_is_complete(
 
 async def test_import_times_out_on_stalled_sender() -> None:
     async with serving(timeouts=Timeouts(body_s=0.05)) as node, node.peer() as peer:
-        await peer.send(b"POST /v1/import HTTP/1.1\r\nHost: n\r\nContent-Length: 1000\r\n\r\n")
+        await peer.send(
+            b"POST /v1/import HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\n"
+        )
         answer = await peer.answer()
         assert (answer.status, answer.code) == (408, "request_timeout")
 
@@ -293,7 +295,7 @@ async def test_import_times_out_on_stalled_sender() -> None:
 async def test_import_accepts_body_over_request_limit() -> None:
     async with serving(limits=Limits(max_body_bytes=10)) as node, node.peer() as peer:
         data = file_of()
-        head = f"POST /v1/import HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: {len(data)}\r\n\r\n"
+        head = f"POST /v1/import HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: {len(data)}\r\n\r\n"
         await peer.send(head.encode())
         assert (await peer.answer()).status == 100
         await peer.send(data)

@@ -39,6 +39,13 @@ async def test_root_leads_browser_to_dashboard() -> None:
         ("localhost:7677", "null", False),
         ("shop.example:7677", "http://shop.example:7677", False),  # a name pointed at this machine
         ("127.0.0.1.shop.example", "", False),
+        ("app.localhost", "", True),
+        ("127.0.0.2", "", True),
+        # These reach a node on loopback too, but browsers send them no Sec-Fetch-Site.
+        ("0.0.0.0:7677", "", False),
+        ("[::]:7677", "", False),
+        ("[::ffff:127.0.0.1]:7677", "", False),
+        ("laptop:7677", "", False),
     ],
 )
 async def test_cross_origin_request_is_rejected_without_tokens(
@@ -46,7 +53,7 @@ async def test_cross_origin_request_is_rejected_without_tokens(
 ) -> None:
     insert = request("POST", "/apps/taskq/q/tasks", (("Origin", origin),) if origin else ())
     async with serving() as node, node.peer() as peer:
-        await peer.send(insert.replace(b"Host: node", f"Host: {host}".encode()))
+        await peer.send(insert.replace(b"Host: localhost", f"Host: {host}".encode()))
         answer = await peer.answer()
     assert answer.status == (200 if is_let_in else 403)
 
@@ -61,6 +68,7 @@ async def test_cross_site_plain_request_leaks_nothing_without_tokens(site: str) 
             answer = await peer.ask("HEAD", path.replace("{id}", "x"), *headers)
             assert (answer.status == 403) == (site.endswith("-site") and path not in page), path
             assert answer.headers["cross-origin-resource-policy"] == "same-origin"
+            assert answer.headers["x-frame-options"] == "DENY"
             assert answer.headers["x-content-type-options"] == "nosniff"
 
 

@@ -30,7 +30,7 @@ def post(
 def get(target: str | bytes, *headers: Header) -> bytes:
     raw = target.encode() if isinstance(target, str) else target
     lines = b"".join(f"{name}: {value}\r\n".encode() for name, value in headers)
-    return b"GET " + raw + b" HTTP/1.1\r\nHost: n\r\n" + lines + b"\r\n"
+    return b"GET " + raw + b" HTTP/1.1\r\nHost: localhost\r\n" + lines + b"\r\n"
 
 
 def claim(**fields: Any) -> bytes:
@@ -58,7 +58,7 @@ def raw_msgpack(body: bytes, path: str = "/v1/claim") -> bytes:
 
 
 def chunked(*chunks: bytes) -> bytes:
-    head = b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+    head = b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     body = b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks)
     return head + b"Transfer-Encoding: chunked\r\n\r\n" + body + b"0\r\n\r\n"
 
@@ -72,45 +72,51 @@ NOT_HTTP = [
     Bad("NUL bytes", bytes(64), "bad_request"),
     Bad("every byte", bytes(range(256)), "bad_request"),
     Bad("a text request", b"1 enq q 5 hello\r\n\r\n", "bad_request"),
-    Bad("HTTP/9.9", b"GET / HTTP/9.9\r\nHost: n\r\n\r\n", "bad_request"),
-    Bad("an unknown method", b"BREW / HTTP/1.1\r\nHost: n\r\n\r\n", "bad_request"),
+    Bad("HTTP/9.9", b"GET / HTTP/9.9\r\nHost: localhost\r\n\r\n", "bad_request"),
+    Bad("an unknown method", b"BREW / HTTP/1.1\r\nHost: localhost\r\n\r\n", "bad_request"),
     Bad("no host", b"GET /livez HTTP/1.1\r\n\r\n", "bad_request"),
     Bad("two hosts", b"GET /livez HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", "bad_request"),
-    Bad("a space in the target", b"GET /a b HTTP/1.1\r\nHost: n\r\n\r\n", "bad_request"),
-    Bad("NUL in the target", b"GET /\x00 HTTP/1.1\r\nHost: n\r\n\r\n", "bad_request"),
-    Bad("NUL in a header", b"GET / HTTP/1.1\r\nHost: n\r\nA: \x00\r\n\r\n", "bad_request"),
-    Bad("no header name", b"GET / HTTP/1.1\r\nHost: n\r\n: a\r\n\r\n", "bad_request"),
-    Bad("a header with a space", b"GET / HTTP/1.1\r\nHost: n\r\nA b: c\r\n\r\n", "bad_request"),
-    Bad("a folded header", b"GET / HTTP/1.1\r\nHost: n\r\nA: b\r\n c\r\n\r\n", "bad_request"),
+    Bad("a space in the target", b"GET /a b HTTP/1.1\r\nHost: localhost\r\n\r\n", "bad_request"),
+    Bad("NUL in the target", b"GET /\x00 HTTP/1.1\r\nHost: localhost\r\n\r\n", "bad_request"),
+    Bad("NUL in a header", b"GET / HTTP/1.1\r\nHost: localhost\r\nA: \x00\r\n\r\n", "bad_request"),
+    Bad("no header name", b"GET / HTTP/1.1\r\nHost: localhost\r\n: a\r\n\r\n", "bad_request"),
+    Bad(
+        "a header with a space",
+        b"GET / HTTP/1.1\r\nHost: localhost\r\nA b: c\r\n\r\n",
+        "bad_request",
+    ),
+    Bad(
+        "a folded header", b"GET / HTTP/1.1\r\nHost: localhost\r\nA: b\r\n c\r\n\r\n", "bad_request"
+    ),
     Bad(
         "a negative length",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Length: -1\r\n\r\n",
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n",
         "bad_request",
     ),
     Bad(
         "a length in words",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Length: ten\r\n\r\n",
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Length: ten\r\n\r\n",
         "bad_request",
     ),
     Bad(
         "two lengths",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab",
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab",
         "bad_request",
     ),
     Bad(
         "a length and chunks",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Length: 5\r\n"
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n"
         b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "bad_request",
     ),
     Bad(
         "an unknown transfer coding",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nTransfer-Encoding: gzip\r\n\r\n",
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: gzip\r\n\r\n",
         "bad_request",
     ),
     Bad(
         "a chunk size in words",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         b"Transfer-Encoding: chunked\r\n\r\nzz\r\n",
         "bad_request",
     ),
@@ -148,7 +154,7 @@ ADDRESSES = [
         "an id of many bytes", get("/v1/tasks/" + "%C3%A9" * 40), "too_large", "id", "max_id_bytes"
     ),
     Bad("an absent task", get("/v1/tasks/x"), "task_not_found"),
-    Bad("any address of the server", b"OPTIONS * HTTP/1.1\r\nHost: n\r\n\r\n", "not_found"),
+    Bad("any address of the server", b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n", "not_found"),
     Bad("a proxy's request", b"CONNECT a:443 HTTP/1.1\r\nHost: a\r\n\r\n", "not_found"),
     Bad("members", post("/v1/cluster/members", document={}), "invalid"),
 ]

@@ -94,7 +94,7 @@ async def test_invalid_idempotency_key_is_rejected(
 @pytest.mark.asyncio
 async def test_duplicate_idempotency_key_header_is_rejected() -> None:
     raw = (
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         b"Idempotency-Key: a\r\nIdempotency-Key: a\r\nContent-Length: 17\r\n\r\n"
         b'{"queues":["/a"]}'
     )

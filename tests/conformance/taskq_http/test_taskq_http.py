@@ -268,7 +268,7 @@ async def test_stopping_node_returns_503() -> None:
 
 @pytest.mark.asyncio
 async def test_enqueue_reports_unreadable_body() -> None:
-    head = b"POST /apps/taskq/q/tasks HTTP/1.1\r\nHost: n\r\nTransfer-Encoding: chunked\r\n"
+    head = b"POST /apps/taskq/q/tasks HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n"
     async with serving() as node, node.peer() as peer:
         await peer.send(head + b"Expect: 100-continue\r\n\r\n")
         assert (await peer.answer()).status == 100

@@ -89,7 +89,7 @@ async def _bytes(source: Source, node: Served) -> None:
 
 
 def _request(path: str, body: bytes, **headers: str) -> bytes:
-    fields = {"Host": "n", "Content-Length": str(len(body)), **headers}
+    fields = {"Host": "localhost", "Content-Length": str(len(body)), **headers}
     lines = [
         f"POST {path} HTTP/1.1",
         *(f"{name.replace('_', '-')}: {value}" for name, value in fields.items()),
@@ -217,27 +217,27 @@ def seeds() -> Iterator[bytes]:
     body = b'{"queues":["q"]}'
     length = b"Content-Length: %d\r\n" % len(body)
     heads = [
-        b"GET /v1/time HTTP/1.1\r\nHost: n\r\n\r\n",
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n" + length + b"\r\n" + body,
-        b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n"
+        b"GET /v1/time HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" + length + b"\r\n" + body,
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n"
         b"10\r\n" + body + b"\r\n0\r\n\r\n",
-        b"GET /v1/tasks?queue=%2Fq&limit=x HTTP/1.1\r\nHost: n\r\n\r\n",
-        b"GET /v1/tasks/a%2Fb HTTP/1.1\r\nHost: n\r\n\r\n",
-        (b"PUT /v1/settings HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\nContent-Length: 14\r\n\r\n"
+        b"GET /v1/tasks?queue=%2Fq&limit=x HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"GET /v1/tasks/a%2Fb HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        (b"PUT /v1/settings HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 14\r\n\r\n"
         b'{"pattern":""}'),
-        b"POST /apps/taskq/q/tasks HTTP/1.1\r\nHost: n\r\nContent-Length: 3\r\n\r\nabc",
-        (b"POST /raftq/q HTTP/1.1\r\nHost: n\r\nContent-Type: application/x-www-form-urlencoded\r\n"
+        b"POST /apps/taskq/q/tasks HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3\r\n\r\nabc",
+        (b"POST /raftq/q HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-www-form-urlencoded\r\n"
         b"Content-Length: 32\r\n\r\nAction=SendMessage&MessageBody=x"),
-        (b"POST / HTTP/1.1\r\nHost: n\r\nX-Amz-Target: AmazonSQS.ReceiveMessage\r\nContent-Length: 23\r\n"
+        (b"POST / HTTP/1.1\r\nHost: localhost\r\nX-Amz-Target: AmazonSQS.ReceiveMessage\r\nContent-Length: 23\r\n"
         b'Authorization: AWS4 Credential=k/20260101/r/sqs\r\n\r\n{"QueueUrl":"/raftq/q"}'),
-        b"GET /api/v0/tasks?queue=q&query.ids=a HTTP/1.1\r\nHost: n\r\n\r\n",
-        b"GET /api/v0/docs?query.namespace=n&query.a.b.c=1 HTTP/1.1\r\nHost: n\r\n\r\n",
-        (b"POST /api.EntroQ/StreamTasks HTTP/1.1\r\nHost: n\r\nContent-Type: application/connect+json\r\n"
+        b"GET /api/v0/tasks?queue=q&query.ids=a HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"GET /api/v0/docs?query.namespace=n&query.a.b.c=1 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        (b"POST /api.EntroQ/StreamTasks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/connect+json\r\n"
         b"Content-Length: 7\r\n\r\n\0\0\0\0\2{}"),
-        b"GET /metrics HTTP/1.1\r\nHost: n\r\n\r\n", b"GET /openapi.json HTTP/1.1\r\nHost: n\r\n\r\n",
-        b"OPTIONS /v1/claim HTTP/1.1\r\nHost: n\r\n\r\n", b"1 ping\n", b"\x16\x03\x01\x02\0",
-        b"GET /v1/queues?prefix=%ff HTTP/1.1\r\nHost: n\r\nAccept: application/msgpack\r\n\r\n",
-        (b"POST /v1/modify HTTP/1.1\r\nHost: n\r\nContent-Type: application/msgpack\r\nContent-Length: 1\r\n"
+        b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n", b"GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"OPTIONS /v1/claim HTTP/1.1\r\nHost: localhost\r\n\r\n", b"1 ping\n", b"\x16\x03\x01\x02\0",
+        b"GET /v1/queues?prefix=%ff HTTP/1.1\r\nHost: localhost\r\nAccept: application/msgpack\r\n\r\n",
+        (b"POST /v1/modify HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/msgpack\r\nContent-Length: 1\r\n"
         b"Idempotency-Key: k\r\nExpect: 100-continue\r\n\r\n\x80"),
     ]  # fmt: skip
     for head in heads:

@@ -179,7 +179,7 @@ def test_node_ports_reject_2_gib_length(cluster: ClusterProcess, port: str) -> N
     head = {
         "peer": (2**31).to_bytes(4, "big"),
         "text": b"1 call modify 2147483648 ",
-        "http": b"POST /v1/modify HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+        "http": b"POST /v1/modify HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         b"Content-Length: 2147483648\r\n\r\n",
     }[port]
     with connect(address(cluster, "n1", port)) as stranger:

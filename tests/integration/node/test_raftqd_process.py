@@ -268,7 +268,7 @@ def test_raftqd_exits_immediately_on_second_signal(tmp_path):
         with connection:
             # A request that never ends keeps the drain waiting, once the node has read its beginning.
             connection.sendall(
-                b"POST /v1/claim HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+                b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
                 b"Content-Length: 9\r\nExpect: 100-continue\r\n\r\n"
             )
             assert b" 100 " in connection.recv(100)
@@ -382,8 +382,8 @@ GARBAGE = [
     b"\0" * 5_000,
     b"\xff\xfe\xfd" * 3_000,
     b"GET / HTTP/9.9\r\n\r\n",
-    b"POST /v1/claim HTTP/1.1\r\nHost: x\r\nContent-Length: -5\r\n\r\n",
-    b"POST /v1/claim HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nnope!",
+    b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Length: -5\r\n\r\n",
+    b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nnope!",
     b"1 call claim 999999999999 {}\n",
     b"1 call nothing 2 {}\n",
     b"1 enq q 5\n",

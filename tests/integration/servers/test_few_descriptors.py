@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[3]
 ANSWER_S = 20.0
 SPARE = 8
 PEERS = 40
-HTTP = b"GET /livez HTTP/1.1\r\nHost: n\r\n\r\n"
+HTTP = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 TEXT = b"1 ping\n"
 MAX_TRACES = 20  # asyncio logs one a second while it cannot accept
 

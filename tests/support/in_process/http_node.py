@@ -150,7 +150,7 @@ def request(
             body = json.dumps(document).encode()
         else:
             body = msgspec.msgpack.encode(document)
-    lines = [f"{method} {path} HTTP/1.1", "Host: node"]
+    lines = [f"{method} {path} HTTP/1.1", "Host: localhost"]
     lines += [f"{name}: {value}" for name, value in fields.items()]
     if body or method in {"POST", "PUT"}:
         lines.append(f"Content-Length: {len(body)}")

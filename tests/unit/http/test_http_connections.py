@@ -20,13 +20,13 @@ from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 
 SLOW_HEAD_ONLY = Timeouts(head_s=0.05, sweep_s=0.01)
-HEAD = b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+HEAD = b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
 
 
 @pytest.mark.asyncio
 async def test_header_timeout_returns_408_and_closes() -> None:
     async with serving(timeouts=SLOW_HEAD_ONLY) as node, node.peer() as peer:
-        await peer.send(b"GET /livez HTTP/1.1\r\nHost: n\r\nX-Slow: ")
+        await peer.send(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nX-Slow: ")
         answer = await peer.answer()
         rest = await peer.end()
     assert (answer.status, answer.code) == (408, "request_timeout")
@@ -37,7 +37,7 @@ async def test_header_timeout_returns_408_and_closes() -> None:
 @pytest.mark.asyncio
 async def test_header_timeout_is_not_extended_by_trickled_bytes() -> None:
     async with serving(timeouts=SLOW_HEAD_ONLY) as node, node.peer() as peer:
-        await peer.send(b"GET /livez HTTP/1.1\r\nHost: n\r\nX-Slow: ")
+        await peer.send(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nX-Slow: ")
         answering = asyncio.create_task(peer.answer())
         while not answering.done():
             with suppress(ConnectionError):
@@ -266,7 +266,7 @@ async def test_drain_makes_node_not_ready() -> None:
         await other.ask("GET", "/livez")  # what was sent before it has been received
         stopping = asyncio.create_task(node.server.stop(drain_s=ANSWER_S))
         await asyncio.sleep(0)
-        await peer.send(b"Host: n\r\n\r\n")
+        await peer.send(b"Host: localhost\r\n\r\n")
         answer = await peer.answer()
         await stopping
     assert (answer.status, answer.code) == (503, "unavailable")

@@ -13,7 +13,7 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
 FIELDS = document_fields(TasksRequest)
-HEAD = b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+HEAD = b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
 
 
 def read(query: str) -> TasksRequest:

@@ -20,7 +20,7 @@ async def test_response_sets_connection_header(
     version: str, asked: str, told: str | None, *, stays: bool
 ) -> None:
     async with serving() as node, node.peer() as peer:
-        await peer.send(f"GET /livez HTTP/{version}\r\nHost: n\r\n{asked}\r\n".encode())
+        await peer.send(f"GET /livez HTTP/{version}\r\nHost: localhost\r\n{asked}\r\n".encode())
         answer = await peer.answer()
         rest = b"" if stays else await peer.end()
     assert answer.headers.get("connection") == told

@@ -20,7 +20,7 @@ from raftq_cluster.service.limits import Limits
 
 PING = b"1 ping\n"
 PONG = b"1 pong\n"
-LIVEZ = b"GET /livez HTTP/1.1\r\nHost: n\r\n\r\n"
+LIVEZ = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 class Certified:

@@ -51,7 +51,7 @@ async def ask_text(address: Address, line: bytes) -> bytes:
 async def ask_http(address: Address, path: str, header: str = "X: y") -> bytes:
     reader, writer = await asyncio.open_connection(*address)
     writer.write(
-        f"GET {path} HTTP/1.1\r\nHost: x\r\n{header}\r\nConnection: close\r\n\r\n".encode()
+        f"GET {path} HTTP/1.1\r\nHost: localhost\r\n{header}\r\nConnection: close\r\n\r\n".encode()
     )
     answer = await asyncio.wait_for(reader.read(), 30)
     writer.close()

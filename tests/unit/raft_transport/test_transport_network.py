@@ -178,7 +178,7 @@ async def test_newer_connection_of_member_replaces_older(nodes):
 @pytest.mark.parametrize(
     "garbage",
     [
-        b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
         (2**31).to_bytes(4, "big") + b"x" * 100,
         frame_header(b"x" * 100) + b"x" * 100,
         frame_header(pickle.dumps(print)) + pickle.dumps(print),

@@ -6,8 +6,9 @@ A browser on the node's machine can reach the node, and it runs the scripts of e
 without tokens checks three headers that a script cannot set. :func:`check_host_and_origin` checks the first two:
 
 - ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
-- ``Host`` must not be a public domain name. A site can point its own name at this machine (DNS rebinding), and its page
-  would then have the right ``Origin``. This check refuses all clients, not only browsers.
+- ``Host`` must be a loopback name. A site can point its own name at this machine (DNS rebinding), and its page would
+  then have the right ``Origin``. And without TLS, browsers send ``Sec-Fetch-Site`` to no other host, although some, such
+  as ``0.0.0.0``, reach this machine too. This check refuses all clients, not only browsers.
 - ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
   The other site could not read the response, but would learn that there is one. So the router calls
   :func:`check_fetch_site` even for ``/livez``. It exempts only the dashboard, to which other sites may link.
@@ -16,7 +17,7 @@ Source: RFC 6750; the Fetch standard; Fetch Metadata Request Headers; RFC 9110, 
 """
 
 import asyncio
-from functools import lru_cache
+import re
 from typing import Final
 
 from aiohttp import web
@@ -30,7 +31,10 @@ from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"
 SCHEME: Final = "Bearer"
-_HOST_CACHE_SIZE: Final = 64
+# The hosts that browsers take for this machine. It may be empty, because only browsers need to be refused.
+_LOOPBACK_HOST: Final = re.compile(
+    r"(?:|(?:[\w-]+\.)*localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE
+)
 # "same-site" is refused too, because browsers treat another port of this machine as the same site.
 _OTHER_SITES: Final = ("cross-site", "same-site")
 
@@ -133,10 +137,10 @@ def check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
     """Raise ``forbidden`` if one of the two headers is wrong. ``any_host`` is true with the flag ``--insecure``."""
     headers = request.headers
     host = headers.get("Host", "")
-    if not any_host and _may_be_public_domain(host):
+    if not any_host and not _LOOPBACK_HOST.fullmatch(host):
         raise Refusal(
             "forbidden",
-            f"this node has no tokens, and answers to IP addresses and localhost, not to {host[:100]!r};"
+            f"this node has no tokens, and answers only to localhost, 127.0.0.1 and [::1], not to {host[:100]!r};"
             " start it with --tokens, or with --insecure if its network protects it",
         )
     origin = headers.get("Origin")
@@ -146,12 +150,3 @@ def check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
             f"a page of {origin[:100]!r} may not use this node, which was called {host[:100]!r};"
             " a proxy in front of it must forward the Host header",
         )
-
-
-@lru_cache(maxsize=_HOST_CACHE_SIZE)
-def _may_be_public_domain(host: str) -> bool:
-    """Return whether ``host`` is a name with a dot, other than an IP address or a name below ``localhost``."""
-    name = host.partition(":")[0].lower()
-    is_ipv6 = host.startswith("[")
-    is_ipv4 = not name.strip("0123456789.")
-    return "." in name and not (is_ipv4 or is_ipv6 or name.endswith(".localhost"))

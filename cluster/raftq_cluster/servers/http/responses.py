@@ -84,6 +84,7 @@ class Responses:
             "Cache-Control": "no-store",
             "Server": SERVER,
             "Cross-Origin-Resource-Policy": "same-origin",  # other sites cannot embed responses
+            "X-Frame-Options": "DENY",  # or a page could tell a success from an error by loading it
             "X-Content-Type-Options": "nosniff",
         }
         self._header_lines = _header_lines(self._headers)
