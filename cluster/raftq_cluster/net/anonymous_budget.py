@@ -24,11 +24,15 @@ from raftq_cluster.net.pending_connections import network_of
 TURN_S: Final = 0.001
 # The estimated CPU time of a request that its protocol handles later, in an asyncio task, where no gate can measure it.
 DEFERRED_REQUEST_S: Final = 0.0005
+# Each new TLS connection adds this to the budget. A port accepts one in each iteration, and without it, clients that
+# reconnect together would arrive faster than their handshakes end, and evict each other.
+HANDSHAKE_CPU_S: Final = 0.004
 READ_BYTES: Final = 4 * 2**10
 # A turn can end after each piece of this size. It is small because HTTP/2 can expand its headers a thousandfold.
 PIECE_BYTES: Final = 256
-# Connections that have sent more than this share their turns, so that they hardly delay a health check or a sign-in.
-LIGHT_BYTES: Final = 2 * READ_BYTES
+# The connections of an address share their turns with those that have filled as many reads, counted up to this number.
+# So a flood hardly delays a health check or a sign-in.
+COUNTED_READS: Final = 4
 PAUSED_POLL_S: Final = 0.05  # how often a gate checks whether its protocol reads again
 
 _log = structlog.get_logger(__name__)
@@ -52,6 +56,10 @@ class AnonymousBudget:
         self._debt_s += DEFERRED_REQUEST_S
         self._run_soon()
 
+    def allow_handshake(self) -> None:
+        """Add the CPU time of one TLS handshake. What is not used does not add up."""
+        self._debt_s = max(-HANDSHAKE_CPU_S, self._debt_s - HANDSHAKE_CPU_S)
+
     def _run_soon(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
@@ -68,8 +76,8 @@ class AnonymousBudget:
             began_s = thread_time()
             turn()
             self._debt_s += thread_time() - began_s
-        self._debt_s = max(0.0, self._debt_s - TURN_S)
-        if self._waiting or self._debt_s:
+        self._debt_s -= min(max(0.0, self._debt_s), TURN_S)
+        if self._waiting or self._debt_s > 0:
             self._run_soon()
 
 
@@ -105,6 +113,7 @@ class Gate(asyncio.BufferedProtocol):
         """Do the server's side of the handshake, and create the protocol. Raises ``OSError``."""
         if self._socket.is_closing():
             return
+        self._budget.allow_handshake()
         self._loop.call_soon(self._wrap_tls)  # when ``start_tls`` has taken over the socket
         transport = await self._loop.start_tls(
             self._socket, _Decrypted(self), context, server_side=True, **options
@@ -188,7 +197,7 @@ class Gate(asyncio.BufferedProtocol):
         if self._is_open and not self._is_anonymous:
             self._loop.call_soon(self._take_turn)
         else:
-            client = self._network, self._received_bytes > LIGHT_BYTES
+            client = self._network, min(self._received_bytes // READ_BYTES, COUNTED_READS)
             self._budget.schedule(client, self._take_turn)
 
     def _take_turn(self) -> None:

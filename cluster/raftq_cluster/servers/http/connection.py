@@ -179,10 +179,12 @@ class Connection(web.RequestHandler):
         successor.data_received(data)
 
     def pause_writing(self) -> None:
-        """Count the bytes that the client has not read against the shared limit."""
+        """Count the bytes that the client has not read against the shared limit. An anonymous client cannot exceed it."""
         super().pause_writing()
         if self.transport is not None:
             self._buffer_memory.set(self.transport.get_write_buffer_size())
+        if self.is_anonymous and not self._quotas.unread_unauthenticated.has_capacity(NO_TOKEN):
+            self.abort()
 
     def resume_writing(self) -> None:
         """Stop counting unread bytes, because the peer reads again."""
