@@ -20,9 +20,9 @@ from raftq_cluster.backends.raft.storage.records import RECORD_HEADER_BYTES
 from raftq_cluster.backends.raft.values import spiller
 from raftq_cluster.backends.values import references
 from raftq_cluster.backends.values.references import is_value_of
-from raftq_cluster.core import state
 from raftq_cluster.core.snapshots import digest
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.transitions import log_time
 from tests.simulation.packing import Packing
 from tests.simulation.raft_rules import Raft
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 # Small batches: so snapshots of some ten kilobytes are taken and sent in many steps, and tasks that are due together
 # arrive with several entries.
 BATCHES: Final = (
-    (state, "MAX_ARRIVALS", 9),
+    (log_time, "MAX_ARRIVALS", 9),
     (memory_log, "MAX_RUN_BYTES", 2 << 10),
     (value_files, "MAX_FILE_BYTES", 2 << 10),
     (value_files, "MAX_OPEN_FILES", 4),

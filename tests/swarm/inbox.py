@@ -18,6 +18,7 @@ from raftq_cluster.core.outcomes import Modified, TaskRow
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
+from raftq_cluster.core.transitions import endings
 from tests.swarm.steps import require
 
 
@@ -68,11 +69,10 @@ class InboxChecker:
         """Take the links and suspensions from the machine, which has other tasks now."""
         self._remember(self._served())
         self._delivered, self._has_started_over = {}, True
-        parent_of = self._machine.parent_of
         self._parents = {
             task: parent
             for task in self._before
-            if (parent := parent_of(task)) and not task.has_ended()
+            if (parent := endings.parent_of(self._machine, task)) and not task.has_ended()
         }
         self._sleeps = {
             task: _Sleep(old.row.queue, old.row.at, old.inbox_end)
@@ -171,7 +171,9 @@ class InboxChecker:
         for child, parent in list(self._parents.items()):
             if _is_over(child):
                 del self._parents[child]
-                is_linked = child.pos != DELETED and self._machine.parent_of(child) is not None
+                is_linked = (
+                    child.pos != DELETED and endings.parent_of(self._machine, child) is not None
+                )
                 require(not is_linked, "a child could report a second end", child.row())
                 if parent.pos != DELETED:
                     expected.append((parent.id, child.id, self._reason_code(child, modify)))

@@ -25,11 +25,11 @@ from raftq_cluster.core.handlers import (
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
-from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.task_logs import TaskLogs
+from raftq_cluster.core.transitions import endings, lifecycle, log_time, owned_logs, stored_values
 from tests.support.mutation import mutate
 from tests.swarm.episode import Episode
 from tests.swarm.generator import OPERATIONS, SETTINGS
@@ -157,7 +157,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         14,
     ),
     "an outage extends no lease": (
-        State._has_grace,
+        log_time._has_grace,
         "return ",
         "return False and ",
         "a lease expires early",
@@ -185,16 +185,16 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         19,
     ),
     "a snapshot sees values that move to disk": (
-        State.swap_value,
-        "save_before_change(self.copies, holder)",
+        stored_values.swap_value,
+        "save_before_change(state.copies, holder)",
         "pass",
         "a snapshot names a later file",
         55,
     ),
     "a deleted task leaves its logs behind": (
-        State._remove_task,
-        "self.logs.pop(task.id)",
-        "self.logs[task.id]",
+        lifecycle._remove_task,
+        "state.logs.pop(task.id)",
+        "state.logs[task.id]",
         "a log outlives its task",
         8,
     ),
@@ -227,8 +227,8 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         28,
     ),
     "a snapshot sees later appends": (
-        State.open_logs,
-        "save_before_change(self.copies, logs)",
+        owned_logs.open_logs,
+        "save_before_change(state.copies, logs)",
         "pass",
         "a snapshot changes while it is read",
         98,
@@ -241,35 +241,35 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         4,
     ),
     "a retry is not marked": (
-        State.begin_attempt,
-        "if is_retry and not self.has_journal(task)",
+        owned_logs.begin_attempt,
+        "if is_retry and not state.has_journal(task)",
         "if False",
         "a stream has other records",
         4,
     ),
     "a stream holds its key": (
-        State.keep,
-        "self.free_key(task)",
+        endings.postpone_collection,
+        "free_key(state, task)",
         "pass",
         "a stream holds a key",
         4,
     ),
     "a needed result expires": (
-        State.keep,
-        "need_name(task) in self.links.needed",
+        endings.postpone_collection,
+        "need_name(task) in state.links.needed",
         "False",
         "a needed task is collected",
         16,
     ),
     "a failed child expires": (
-        State.keep,
-        "self.resumer_of(task) is not None",
+        endings.postpone_collection,
+        "resumer_of(state, task) is not None",
         "False",
         "a needed task is collected",
         118,
     ),
     "an inbox message wakes no workflow": (
-        State.post,
+        owned_logs.post,
         "if is_suspended(task.shared.optional)",
         "if False",
         "a wake-up is lost",
@@ -311,14 +311,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         98,
     ),
     "a collected child posts no outcome": (
-        State.collect_ready_task,
+        lifecycle.collect_ready_task,
         "if not task.has_ended()",
         "if False",
         "an outcome is lost",
         853,
     ),
     "a child stays linked after its end": (
-        State._post_outcome,
+        endings._post_outcome,
         "parent_stamp=0, ",
         "",
         "a child could report a second end",
@@ -354,7 +354,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a first append admits no workflow": (
         task_logs.append_all,
-        "state.note_start(task)",
+        "state.note_workflow_start(task)",
         "pass",
         "a workflow has no place, or keeps one",
         5,
@@ -381,7 +381,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         38,
     ),
     "a restore counts no started workflow": (
-        State.enter_queue,
+        lifecycle.enter_queue,
         "queue.count_started(task, 1)",
         "queue.use_groups()",
         "recount differs: started workflows",

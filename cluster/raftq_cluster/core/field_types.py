@@ -73,9 +73,11 @@ class OptionalFields(NamedTuple):
     parent: str = ""  # the id of the workflow that has inserted it; see ``handlers/parents``
     parent_stamp: Moment = 0  # that task's ``stamp``, until it has got the outcome; then 0
     stamp: Moment = 0  # tells a task that has had children from other tasks with its id
-    started: bool = False  # the workflow counts toward its queue's limits; see ``State.note_start``
-    needs: str = ""  # the tasks whose results it takes, each as "ID@CREATED "; see ``State.keep``
-    resumed_by: Moment = 0  # of a failed child workflow; see ``State.resumer_of``
+    started: bool = (
+        False  # the workflow counts toward its queue's limits; see ``State.note_workflow_start``
+    )
+    needs: str = ""  # the tasks whose results it takes, each as "ID@CREATED "; see ``endings.postpone_collection``
+    resumed_by: Moment = 0  # of a failed child workflow; see ``endings.resumer_of``
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]

@@ -33,7 +33,7 @@ EMIT_ID: Final = 0
 
 FORGET_KEYS: Final = 2
 
-HEADER_KEY: Final = 0
+REQUEST_HEADER_KEY: Final = 0
 
 IMPORT_RECORDS: Final = 4
 

@@ -25,7 +25,7 @@ from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import queries, state
+from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import (
     Claimed,
     ClaimReplayed,
@@ -37,6 +37,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.tables import timers
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.transitions import log_time
 
 pytestmark = pytest.mark.asyncio
 
@@ -234,7 +235,7 @@ async def test_claim_takes_delayed_task_at_arrival_time(subject: Subject) -> Non
 async def test_simultaneously_due_tasks_all_arrive_after_one_entry(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "MAX_ARRIVALS", 5)
+    monkeypatch.setattr(log_time, "MAX_ARRIVALS", 5)
     monkeypatch.setattr(timers, "MAX_UNSORTED", 4)
     due = [op.Insert("/a", f"t{number}", op.DELAY, 1_000) for number in range(40)]
     await subject.do(modify(inserts=due))

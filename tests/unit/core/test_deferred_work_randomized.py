@@ -18,7 +18,6 @@ from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import state
 from raftq_cluster.core.handlers import queue_settings
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Imported
@@ -26,6 +25,7 @@ from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.tables import docs, idempotency, rate_tokens
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.transitions import log_time
 
 Maker = Callable[[Random, TaskTable, int], op.Operation]
 
@@ -51,7 +51,7 @@ def one_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(docs, "MAX_DELETED_SETS", 1)
     monkeypatch.setattr(rate_tokens, "_MAX_STEPS", 1)
     for limit in ("MAX_ARRIVALS", "MAX_MOVED", "MAX_SORTED"):
-        monkeypatch.setattr(state, limit, 1)
+        monkeypatch.setattr(log_time, limit, 1)
     for limit in ("max_ended_links", "max_groups"):
         monkeypatch.setattr(Machine, limit, 1)
 

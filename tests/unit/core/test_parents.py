@@ -22,7 +22,7 @@ from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.log_records import OUTCOME, LogRecord
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.prefix_copy import InseparableError, prefix_records
-from raftq_cluster.core.state import MAX_OUTCOME_CHARS
+from raftq_cluster.core.transitions.endings import MAX_OUTCOME_CHARS
 
 CHILD = op.Insert(JOBS, "child", serial=True, optional=OptionalFields(key="k"))
 DONE, FAILED = JOBS + "/done/gc=0", JOBS + "/err"

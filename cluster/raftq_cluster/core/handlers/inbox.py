@@ -1,7 +1,7 @@
 """Post signals to a workflow's inbox, and let its holder wait for messages without losing a wake-up.
 
 An *inbox message* is a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). Each
-one goes through ``State.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
+one goes through ``owned_logs.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
 
 A holder reads the inbox outside the log, so a message can arrive before its next change is applied. The change therefore says
 how far the holder has read (``seen``). After a later message, a suspension makes the task ready instead, and any other change
@@ -52,6 +52,7 @@ from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
+from raftq_cluster.core.transitions import owned_logs
 
 Recipient: TypeAlias = Task | op.Insert
 
@@ -187,7 +188,7 @@ def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> t
             record = LogRecord(
                 SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender, text=post.by
             )
-            state.post(task, record)
+            owned_logs.post(state, task, record)
             if key:
                 owner = bytes(FINGERPRINT_BYTES) + op.header_of(operation).token.encode()
                 state.keys.forget(key)

@@ -6,7 +6,7 @@ a dead worker still become ready soon.
 
 The log shows only that there may have been an outage, not when it began. So the outage is assumed to begin at the
 previous entry. The backend calls ``interrupt`` after a leader change, a stall of the log or a freeze of the node, and
-``State.begin`` extends the leases.
+``log_time.begin_entry`` extends the leases.
 """
 
 from typing import Final

@@ -152,7 +152,7 @@ PLAIN: Final = [
 
 
 NO_WORK: Final = Work()
-"""The ``Work`` that all unchanged tasks share. Do not write to it; give the task a new one, as ``State.lease`` does."""
+"""The ``Work`` that all unchanged tasks share. Do not write to it; give the task a new one, as ``lifecycle.lease`` does."""
 NO_WORK.claimant = ""
 NO_WORK.claims = NO_WORK.expired_leases = NO_WORK.modified = 0
 

@@ -1,0 +1,48 @@
+"""Maintain the links from a blocked task to the tasks that it waits for; see ``tables/job_links``."""
+
+from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure
+from raftq_cluster.core.tables.overhead import BLOCKED_BYTES
+from raftq_cluster.core.tables.queue import Task
+
+
+def add_links(state: State, task: Task) -> None:
+    """Register a task as a dependent of the tasks that it waits for."""
+    state.links.add(task)
+    state.count_bytes(task, LINK_BYTES * len(task.shared.after or ()))
+    state.overhead.size_bytes += BLOCKED_BYTES if task.shared.after else 0
+
+
+def drop_links(state: State, task: Task) -> None:
+    """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
+    after, task.shared.after = task.shared.after or (), None
+    for id_ in after:
+        state.links.remove(id_, task)
+    state.count_bytes(task, -LINK_BYTES * len(after))
+    state.overhead.size_bytes -= BLOCKED_BYTES if after else 0
+
+
+def relink(state: State, task: Task, old_id: str, new_id: str) -> None:
+    """Make a blocked task wait for ``new_id`` instead of ``old_id``. The caller renumbers it."""
+    state.save(task)
+    after = task.shared.after
+    assert after is not None
+    state.links.remove(old_id, task)
+    del after[old_id]
+    if new_id in after:
+        state.count_bytes(task, -LINK_BYTES)
+    after[new_id] = None
+    state.links.add(task)
+
+
+def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
+    """Mark a blocked task as cancelled if it needed the success of the task that has failed."""
+    own = OptionalFields(*dependent.shared.optional)
+    if not own.after_needs or own.cancelled:
+        return
+    if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
+        return  # it has only waited for the earlier use of its key to stop
+    state.save(dependent)
+    reason = f"its dependency {failure.id} {failure.how}"
+    dependent.shared.optional = own._replace(cancelled=reason, reason_code="dependency_failed")

@@ -1,0 +1,135 @@
+"""Report a task's end to its dependents and its parent, and keep an ended task for as long as others need it."""
+
+from typing import Final
+
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, key_of, owes_outcome
+from raftq_cluster.core.log_records import OUTCOME, LogRecord
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.job_links import Failure, need_name
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_fields import work_of
+from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
+from raftq_cluster.core.transitions import owned_logs
+
+MAX_OUTCOME_CHARS: Final = 4_000  # of the error in a child's outcome
+# A task that outlasts its ``keep`` is examined again when its age has doubled, within these bounds.
+MIN_RECHECK_MS: Final = 60_000
+MAX_RECHECK_MS: Final = 3_600_000
+# How a cancelled task has ended, by its reason code, for the reasons of its dependents.
+_HOW_IT_ENDED: Final = {
+    "expired": "has expired",
+    "replaced": "was replaced",
+    "failed": "has failed",
+    "leases_expired": "has failed",
+}
+
+
+def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None:
+    """Tell a task's dependents and its parent that it has ended. Every end passes through here, exactly once.
+
+    A task ends when it enters a queue with ``gc=0``, or is deleted from another one. It has succeeded if
+    ``is_done``, which is True for such a move and for its holder's delete, unless it is cancelled or dead-lettered.
+    """
+    has_dependents, is_child = (
+        task.id in state.links.dependents,
+        owes_outcome(task.shared.optional),
+    )
+    if not (has_dependents or is_child):
+        return
+    has_succeeded = is_done and not (task.is_cancelled() or task.is_dead_lettered())
+    if has_dependents:  # ``unblocking`` continues with them, a batch per entry
+        state.links.end(task.id)
+        if not has_succeeded:
+            state.links.fail(failure_of(state, task))
+    if is_child:
+        _post_outcome(state, task, has_succeeded, result)
+
+
+def failure_of(state: State, task: Task) -> Failure:
+    """Describe the end of a task that has not succeeded."""
+    fields = OptionalFields(*task.shared.optional)
+    how = "was replaced" if fields.replaced else "was deleted"
+    if fields.cancelled:
+        how = _HOW_IT_ENDED.get(fields.reason_code, "was cancelled")
+    return Failure(task.id, task.seq, state.seq, how, fields.key_queue, fields.key)
+
+
+def parent_of(state: State, task: Task) -> Task | None:
+    """Return the task that waits for a child's outcome, unless that task is deleted."""
+    if not owes_outcome(task.shared.optional):
+        return None
+    fields = OptionalFields(*task.shared.optional)
+    parent = state.tasks.get(fields.parent)
+    is_same = (
+        parent is not None and OptionalFields(*parent.shared.optional).stamp == fields.parent_stamp
+    )
+    return parent if is_same else None
+
+
+def resumer_of(state: State, task: Task) -> Task | None:
+    """Return the parent of a failed child workflow, as long as a requeue could resume the child from its journal.
+
+    That ends when the parent restarts, needs a fork, or ends, unless it is such a child itself.
+    """
+    fields = OptionalFields(*task.shared.optional)
+    parent = state.tasks.get(fields.parent) if fields.resumed_by else None
+    if parent is None or _run_of(state, parent) != fields.resumed_by:
+        return None
+    own = OptionalFields(*parent.shared.optional)
+    can_continue = own.resumed_by != 0 if parent.has_ended() else own.reason_code != "needs_fork"
+    return parent if can_continue else None
+
+
+def _run_of(state: State, parent: Task) -> int:
+    """Return a number that identifies a parent's current run, and so changes with each restart."""
+    stamp: int = OptionalFields(*parent.shared.optional).stamp
+    return stamp + state.logs_of(parent.id).journal.start
+
+
+def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes) -> None:
+    """Post a child's end, and remove its link. After a failure, free its key so that the parent can try again."""
+    fields, parent = OptionalFields(*child.shared.optional), parent_of(state, child)
+    code = text = ""
+    if not has_succeeded:
+        code = (fields.reason_code or "cancelled") if fields.cancelled else "deleted"
+        has_error = code in ("failed", "leases_expired", "deleted")
+        text = (has_error and child.shared.err[:MAX_OUTCOME_CHARS]) or fields.cancelled
+    if child.has_ended():  # otherwise it is being deleted
+        frees_key = not has_succeeded and fields.key != ""
+        state.set_fields(child, parent_stamp=0, replaced=fields.replaced or frees_key)
+        can_resume = code == "failed" and child.shared.kind == WORKFLOW
+        if can_resume and parent is not None and not parent.has_ended():
+            state.set_fields(child, resumed_by=_run_of(state, parent))
+    if parent is not None:  # even if it has ended, because it can be requeued
+        owned_logs.post(
+            state,
+            parent,
+            LogRecord(OUTCOME, state.now_ms, result, id=child.id, reason_code=code, text=text),
+        )
+
+
+def free_key(state: State, task: Task) -> None:
+    """Let a new task use the key of one that has ended."""
+    if key_of(task.shared.optional):
+        state.set_fields(task, replaced=True)
+
+
+def postpone_collection(state: State, task: Task) -> bool:
+    """Return True if an ended task is still needed. If so, free its key and check it again later.
+
+    It is needed while an unfinished task takes its result, while its parent could resume it, and for a few minutes
+    after its stream has ended. The caller has taken it from the ready list.
+    Its version and the time of its end stay the same.
+    """
+    until_ms = task.modified + STREAM_KEEP_MS if owned_logs.has_stream(state, task) else 0
+    if need_name(task) in state.links.needed or resumer_of(state, task) is not None:
+        age_ms = state.now_ms - task.modified
+        until_ms = state.now_ms + min(max(age_ms, MIN_RECHECK_MS), MAX_RECHECK_MS)
+    if not (task.has_ended() and until_ms > state.now_ms):
+        return False
+    free_key(state, task)
+    state.uncount_contents(task)
+    task.at, task.work = until_ms, work_of(task.row()._replace(claimant=""))
+    state.count_contents(task)
+    state.add_waiting(task)
+    return True

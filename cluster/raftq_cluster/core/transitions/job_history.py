@@ -1,0 +1,24 @@
+"""Report claims, attempts and ends to the job history, which is outside the state; see ``tables/history``."""
+
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
+
+
+def record_claim(state: State, task: Task) -> None:
+    """Remember when an attempt began, for the event that ends it."""
+    state.history.claimed_at[task.id] = state.now_ms
+
+
+def record_event(
+    state: State, kind: int, task: Task, by: str, after: TaskRow | None = None
+) -> None:
+    """Report an event to the job history, before the task changes."""
+    queue = task.queue
+    retention_ms = queue.history_ms
+    if queue.effective.history_ms is None and queue.name in state.docs.functions:
+        retention_ms = state.docs.functions[queue.name].history_ms
+    count = len(state.history.events)
+    state.history.add(kind, task, by, after, retention_ms)
+    if task.id in state.logs and len(state.history.events) > count:
+        state.history.attach_journal(state.logs[task.id])

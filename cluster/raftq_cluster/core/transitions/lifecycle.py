@@ -1,0 +1,309 @@
+"""Insert, lease and delete a task, and move it between queues.
+
+These functions run for every task, so they inline short methods of ``State``. A task without optional fields, logs or
+dependents enters none of the other modules of this package.
+"""
+
+from typing import Final
+
+from raftq_cluster.core.events import CLAIMED, COLLECTED, DONE, INSERTED
+from raftq_cluster.core.events import DELETED as DELETED_EVENT
+from raftq_cluster.core.field_types import WORKFLOW, as_inserted, optional_bytes
+from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.groups import Group
+from raftq_cluster.core.tables.job_links import LINK_BYTES
+from raftq_cluster.core.tables.overhead import WORK_BYTES, shared_bytes
+from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN, Work, shared_with
+from raftq_cluster.core.tables.task_lists import DELETED, WAITING
+from raftq_cluster.core.transitions import (
+    dependencies,
+    endings,
+    job_history,
+    owned_logs,
+    stored_values,
+)
+
+# ``expired_leases`` stops at the most that a change can set, so that a worker can always write it back.
+HIGHEST_COUNT: Final = 2**31 - 1
+
+
+def insert(state: State, insert: Insert, claimant: str) -> Task:  # noqa: C901, PLR0912 - inlined for speed
+    """Create a task and add it to its queue. The caller has checked that the id and the key are unused.
+
+    ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
+    ``make_task`` and ``State.place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
+    """
+    name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind, _ = insert  # fmt: skip
+    if name in state.docs.functions:
+        kind, optional = state.docs.functions[name].with_defaults(kind, optional)
+    now_ms = state.now_ms
+    queue = state.queues.get(name)
+    if queue is None:
+        queue = state.queue_for(name, made_by_taskq=needs_serial)
+    elif state.copies is not None:
+        state.save_queue(queue)
+    state.tasks[id_] = task = Task()
+    state.seq = task.seq = state.seq + 1
+    task.id, task.queue = id_, queue
+    task.version = version = 0 if is_new_id else state.first_versions.of(id_)
+    task.at = at = now_ms if arrival == KEEP else arrival_ms(arrival, ms, now_ms)
+    task.value, task.epoch = value, state.epoch
+    task.created, task.work = now_ms, NO_WORK
+    task.serial = queue.take_serial() if needs_serial else 0
+    queue.size += 1
+    queue.usage.tasks += 1
+    queue.usage.size_bytes += len(value)  # ``count_bytes`` inlined
+    queue.size_bytes += len(value)
+    state.value_bytes += len(value)
+    if len(value) >= state.offered.min_bytes:
+        stored_values.offer_value(state, task)
+    if attempt or priority or err or group or optional:
+        optional = as_inserted(optional, queue.name) if optional else optional
+        task.shared = shared_with(kind, encoding, attempt, priority, group, optional, err)
+        state.overhead.size_bytes += shared_bytes(task.shared)
+        if group:
+            state.rate_limits.prepare_group(queue, group)
+        if optional:
+            state.count_bytes(task, optional_bytes(optional))
+            state.task_keys.add(task)
+        if err:
+            state.count_bytes(task, len(err))
+            state.add_failure(task)
+    else:
+        task.shared = PLAIN[kind][encoding]
+    if kind == WORKFLOW:
+        state.workflows.add(task, b"")
+    if queue.can_expire:
+        queue.start_retention(task)
+    if at <= now_ms:
+        state.events.append((INSERTED, queue.name, id_, version, claimant))
+        state.make_ready(task)
+    else:
+        state.events.append((INSERTED, queue.name, id_, version, claimant, at))
+        state.timers.add(task)
+    return task
+
+
+def lease(  # noqa: C901, PLR0912 - inlined for speed
+    state: State,
+    queue: Queue,
+    claimant: str,
+    lease_ms: int,
+    needs_serial: bool,
+    group: Group[Task] | None = None,
+) -> Task:
+    """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``group``.
+
+    A ``lease_ms`` of 0 asks for the queue's default. EntroQ's leases are negated, because they have another
+    minimum; ``clamp_lease_ms`` makes them positive.
+    """
+    if state.copies is not None:
+        state.save_queue(queue)
+    if not queue.is_sorted and state.sorts_left:
+        state.sorts_left -= queue.sort_some(state.sorts_left, group)
+    task = queue.take_ready(state.prng) if group is None else queue.take_of(group, state.prng)
+    state.touched.append(task.seq)
+    if state.copies is not None:
+        state.save(task)
+    work = task.work
+    if work is NO_WORK:
+        work = task.work = Work()
+        work.modified = work.expired_leases = 0
+        work.claims = 1
+        queue.claimed_once += 1
+        state.overhead.size_bytes += WORK_BYTES
+    else:
+        if work.claimant and task.version:  # the previous lease expired without a release
+            work.expired_leases = min(work.expired_leases + 1, HIGHEST_COUNT)
+        work.claims += 1
+        queue.count_claims(work.claims - 1, work.claims)
+    if state.logs and task.id in state.logs:
+        owned_logs.begin_attempt(state, task)
+    work.claimant = claimant
+    state.set_modified(task)
+    task.version = version = task.version + 1
+    state.events.append((CLAIMED, queue.name, task.id, version, claimant, state.now_ms - task.at))
+    if queue.history_ms or queue.name in state.docs.functions:
+        job_history.record_claim(state, task)
+    if lease_ms < 0 or queue.has_lease_bounds:
+        lease_ms = queue.effective.clamp_lease_ms(lease_ms)
+    task.at = state.now_ms + (lease_ms or queue.lease_ms)
+    if needs_serial and not task.serial:
+        task.serial = queue.take_serial()
+    if task.serial:
+        queue.serials[task.serial] = task
+    state.timers.add(task)
+    if task.shared.group or task.shared.kind == WORKFLOW:
+        queue.count_held(task, 1)
+        state.note_workflow_start(task)
+    else:
+        queue.held += 1  # ``count_held`` inlined
+    return task
+
+
+def delete(
+    state: State, task: Task, claimant: str, is_proxy: bool = False, result: bytes = b""
+) -> None:
+    """Delete a task. The event is ``DONE`` if its holder deletes it, and ``DELETED_EVENT`` otherwise.
+
+    With ``is_proxy``, ``claimant`` only acts for the holder, for example to cancel the task. Such a task is not done.
+    ``result`` is for the task's parent.
+    """
+    if state.copies is not None:
+        state.save(task)
+    queue = task.queue
+    has_lease = task.work.claimant and task.version  # it may have expired
+    kind = DELETED_EVENT
+    if has_lease and not is_proxy and task.work.claimant == (claimant or ANONYMOUS):
+        kind = DONE
+    state.events.append((kind, queue.name, task.id, task.version, claimant))
+    if queue.history_ms or state.history.claimed_at or queue.name in state.docs.functions:
+        job_history.record_event(state, kind, task, claimant)
+    if task.pos <= WAITING:  # ``take_out`` inlined
+        state.timers.remove(task)
+        if not (task.shared.group or task.shared.started):
+            queue.held -= 1 if has_lease else 0  # ``count_held`` inlined
+        elif has_lease:
+            queue.count_held(task, -1)
+        else:
+            queue.set_retrying(task, False)
+    else:
+        state.drop_ready(task)
+    if (task.shared.optional or task.id in state.links.dependents) and not task.has_ended():
+        endings.announce_end(state, task, kind == DONE, result)
+    _remove_task(state, task)
+
+
+def collect_ready_task(state: State, queue: Queue) -> None:
+    """Delete the next ready task of a queue whose ``gc=`` is due, unless it must be kept."""
+    if state.copies is not None:
+        state.save_queue(queue)
+    was_blocked = queue.has_overdue_task(state.now_ms)
+    task = queue.take_ready(state.prng)
+    if was_blocked:
+        state.notify_waiters(queue)
+    state.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
+    if state.copies is not None:
+        state.save(task)
+    if (
+        task.id in state.logs or task.shared.optional or state.links.needed
+    ) and endings.postpone_collection(state, task):
+        return
+    state.events.append((COLLECTED, queue.name, task.id, task.version, ""))
+    job_history.record_event(state, COLLECTED, task, "")
+    if not task.has_ended():
+        endings.announce_end(state, task, False, b"")
+    _remove_task(state, task)
+
+
+def evict(state: State, task: Task) -> None:
+    """Remove a task that lives on in another shard. It has not ended, so there is no event and no outcome."""
+    state.history.claimed_at.pop(task.id, None)
+    state.take_out(task)
+    state.links.end(task.id)
+    _remove_task(state, task)
+
+
+def _remove_task(state: State, task: Task) -> None:
+    """Remove a task that is neither ready nor waiting from all tables."""
+    if task.shared.after:
+        dependencies.drop_links(state, task)
+    if task.id in state.logs:
+        owned_logs.count_logs(state, task, state.logs.pop(task.id), -1)
+    task.pos = DELETED
+    state.first_versions.end(task.id, task.version)
+    del state.tasks[task.id]
+    value, shared = task.value, task.shared
+    # ``uncount_contents`` inlined
+    if shared is PLAIN[shared.kind][shared.encoding] and type(value) is bytes:
+        state.value_bytes -= len(value)
+        task.queue.usage.size_bytes -= len(value)
+        task.queue.size_bytes -= len(value)
+        state.overhead.size_bytes -= 0 if task.work is NO_WORK else WORK_BYTES
+    else:
+        state.uncount_contents(task)
+    leave_queue(state, task)
+
+
+def reset_claims(state: State, task: Task) -> None:
+    """Reset a task's counts of claims and expired leases to 0."""
+    state.save(task)
+    work = task.work
+    if work is not NO_WORK:
+        task.queue.count_claims(work.claims, 0)
+        work.claims = work.expired_leases = 0
+
+
+def enter_queue(state: State, task: Task, name: str) -> None:
+    """Add a task that has left its queue to another queue. The task must already have its new fields."""
+    queue = state.queue_for(name)
+    state.save_queue(queue)
+    queue.size += 1
+    queue.usage.tasks += 1
+    if task.shared.after:  # its links move with it
+        link_bytes = LINK_BYTES * len(task.shared.after)
+        task.queue.usage.size_bytes -= link_bytes
+        queue.usage.size_bytes += link_bytes
+        task.queue.size_bytes -= link_bytes
+        queue.size_bytes += link_bytes
+    if task.shared.group:
+        state.rate_limits.prepare_group(queue, task.shared.group)
+    if task.id in state.logs:
+        owned_logs.move_logs(state, task, queue)
+    task.queue = queue
+    if task.shared.optional:
+        state.links.count_needs(task, 1)
+    if task.shared.kind == WORKFLOW:
+        state.workflows.add(task, state.logs_of(task.id).status)
+    if task.shared.started:  # only in a restore or an import, because a move clears it
+        queue.count_started(task, 1)
+    if task.work.claims:
+        queue.count_claims(0, task.work.claims)
+    queue.start_retention(task)
+
+
+def add_plain(state: State, task: Task) -> None:
+    """Add a restored task with ``PLAIN`` fields and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined.
+
+    It must not be a workflow. Its value is not offered, because ``offer_values_from`` follows a restore.
+    """
+    queue, size_bytes = task.queue, len(task.value)
+    state.tasks[task.id] = task
+    queue.size += 1
+    queue.usage.tasks += 1
+    queue.usage.size_bytes += size_bytes
+    queue.size_bytes += size_bytes
+    state.value_bytes += size_bytes
+    if queue.can_expire:
+        queue.start_retention(task)
+    if not isinstance(task.value, bytes):
+        state.count_stored(queue, size_bytes, 1)
+
+
+def leave_queue(state: State, task: Task) -> None:
+    """Remove a task that was taken out from its queue's counts, and delete the queue if it is now empty."""
+    queue = task.queue
+    claims = task.work.claims
+    if claims == 1:  # the common case of ``count_claims``, inlined
+        queue.claimed_once -= 1
+    elif claims:
+        queue.count_claims(claims, 0)
+    if task.shared.kind == WORKFLOW:
+        state.workflows.remove(task)
+        if task.shared.started:
+            queue.count_started(task, -1)
+    if task.shared.optional:
+        state.links.count_needs(task, -1)
+    if task.serial:
+        queue.serials.pop(task.serial, None)
+    queue.size -= 1
+    queue.usage.tasks -= 1
+    if queue.by_age is not None:
+        was_blocked = queue.has_overdue_task(state.now_ms)
+        queue.end_retention(task)
+        if was_blocked:
+            state.notify_waiters(queue)
+    if not queue.size:
+        state.delete_queue(queue)

@@ -1,0 +1,79 @@
+"""Advance the log time at the start of an entry: leases expire, delayed tasks become ready, and rate tokens arrive."""
+
+from typing import Final
+
+from raftq_cluster.core.events import ARRIVED, EXPIRED
+from raftq_cluster.core.state import MachineError, State
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.transitions import job_history, owned_logs
+
+MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
+# Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
+MAX_MOVED: Final = 600
+MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
+
+
+def begin_entry(state: State, index: int, now_ms: int, seed: int) -> None:
+    """Start an entry and advance the log time: leases and idempotency keys expire, and delayed tasks arrive."""
+    if index <= state.index:
+        raise MachineError(f"entry {index} came after entry {state.index}")
+    state.index = index
+    state.prng.state = seed
+    state.sorts_left = MAX_SORTED
+    state.refused_groups.clear()
+    last_ms, state.now_ms = state.now_ms, max(state.now_ms, now_ms)
+    if state.grace.is_interrupted:
+        state.grace.resume(last_ms, state.now_ms)
+    # A step yields None, so ``next`` is true only when no step is left.
+    if state.freeing is not None and next(state.freeing, True):
+        state.freeing = None
+    if state.import_progress is None:
+        _make_due_tasks_ready(state)
+        # Throttled queues whose token is due are claimable again.
+        if state.has_limits() or state.rate_limits.has_buckets():
+            for name in state.rate_limits.advance(state.settings, state.now_ms):
+                state.notify_waiters(state.queues[name])
+        _delete_expired(state)
+
+
+def _make_due_tasks_ready(state: State) -> None:
+    limit = MAX_MOVED if state.settings.has_max_expired_leases else MAX_ARRIVALS
+    # Each of these tasks is a delayed one that arrives, or a held one whose lease ends.
+    for task in state.timers.arrivals(state.now_ms, limit):
+        if state.copies is not None:
+            state.save_queue(task.queue)
+        kind = ARRIVED
+        if task.work.claimant and task.version:
+            until_ms = state.grace.until_ms if _has_grace(state, task) else 0
+            if state.prefixes.rows:
+                moved_ms = state.prefixes.lease_end_ms(task.queue.name, task.modified, state.now_ms)
+                until_ms = max(until_ms, moved_ms)
+            if until_ms > state.now_ms:  # the lease continues; see ``lease_grace``
+                state.save(task)
+                task.at = until_ms
+                state.timers.add(task)
+                continue
+            task.queue.count_held(task, -1)
+            kind = EXPIRED
+            job_history.record_event(state, EXPIRED, task, task.work.claimant)
+        elif task.shared.group:
+            task.queue.set_retrying(task, False)
+        if task.shared.optional:
+            owned_logs.end_suspension(state, task)
+        state.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
+        state.make_ready(task)
+
+
+def _has_grace(state: State, task: Task) -> bool:
+    """Return whether an outage extends a task's lease."""
+    grace = state.grace
+    return grace.until_ms > state.now_ms and task.work.modified < grace.resumed_ms
+
+
+def _delete_expired(state: State) -> None:
+    """Delete some of what is no longer needed: idempotency keys, locks without docs, serials of empty queues."""
+    state.keys.expire(state.now_ms)
+    if state.docs.deletion_heap:
+        state.docs.expire(state.now_ms)
+    if state.numbered_queues.kept:
+        state.numbered_queues.fold()

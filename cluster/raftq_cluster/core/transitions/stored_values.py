@@ -1,0 +1,62 @@
+"""Let a backend move large values to disk and back; see ``core.stored_value``.
+
+Each node decides this for itself, outside the log. So nothing here changes what an operation does.
+"""
+
+from raftq_cluster.core.state import State
+from raftq_cluster.core.stored_value import Stored, Value
+from raftq_cluster.core.tables.copy_on_write import save_before_change
+from raftq_cluster.core.tables.offered_values import Holder, OfferedValues
+from raftq_cluster.core.tables.queue import Task
+
+
+def offer_value(state: State, holder: Holder) -> None:
+    """Let the backend move the new value of a task or chunk to disk, if it is large."""
+    value = holder.value
+    if isinstance(value, bytes) and len(value) >= state.offered.min_bytes:
+        state.offered.add(holder, value)
+
+
+def offer_values_from(state: State, min_bytes: int) -> None:
+    """Offer all values of at least this size, those that tasks and chunks have now and all future ones."""
+    state.offered = OfferedValues(min_bytes)
+    for task in state.tasks.values():
+        offer_value(state, task)
+    for logs in state.logs.values():
+        for chunk in logs.chunks():
+            offer_value(state, chunk)
+
+
+def holder_of(state: State, id_: str) -> Holder | None:
+    """Return the task or the chunk with this id, if there is one. ``id_`` can be any string."""
+    task_id, _, place = id_.partition(" ")
+    if not place:
+        return state.tasks.get(id_)
+    name, _, start = place.partition(" ")
+    return state.logs_of(task_id).log(name).chunk_at(start)
+
+
+def has_value(state: State, holder: Holder, value: Value) -> bool:
+    """Return whether a task or chunk still exists, and has this very object as its value."""
+    return holder.value is value and holder_of(state, holder.id) is holder
+
+
+def swap_value(state: State, holder: Holder, old: Value, new: Value) -> None:
+    """Replace a value by its reference or a reference by its value, if the task or chunk still has ``old``.
+
+    Snapshots in progress keep ``old``. So they name only files that existed at their start, and keep no others.
+    """
+    if not has_value(state, holder, old):
+        return
+    sign = 1 if isinstance(new, Stored) else -1
+    if isinstance(holder, Task):
+        save_before_change(state.copies, holder)
+        state.count_stored(holder.queue, len(old), sign)
+    else:
+        logs = state.logs[holder.task_id]
+        save_before_change(state.copies, logs)
+        logs.stored_bytes += sign * len(new)
+        state.stored_bytes += sign * len(new)
+        state.tasks[logs.id].queue.stored_bytes += sign * len(new)
+    holder.value = new
+    offer_value(state, holder)
