@@ -17,7 +17,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
-from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller
+from raftq_cluster.service.access.permissions import Caller, authorize
 from tests.swarm.binding import HOLDER
 from tests.swarm.steps import Entry, require
 from tests.swarm.task_logs import Log, read
@@ -65,7 +65,7 @@ class TeamDrawer:
             operations.append(op.Modify(op.MODIFY, (), HOLDER, deletes=[delete]))
         for team in self._random.choices(self._teams, k=4):
             drawn = self._pick((self._insert, self._claim, self._write, *[self._change] * 5))()
-            operations.append(AUTHORIZERS[drawn[0]](team, op.with_header(drawn, token=team.name)))
+            operations.append(authorize(team, op.with_header(drawn, token=team.name)))
         return Entry([[it for it in operations if not isinstance(it, Refused)]])
 
     def _some(self, chance: float, **fields: Any) -> dict[str, Any]:

@@ -540,7 +540,7 @@ class TasksRequest(Document):
     in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
     Replaced uses that are still running come first, in their order.
 
-    ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer.
+    ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer together with their headers.
     """
 
     queue: str = ""

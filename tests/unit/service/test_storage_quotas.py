@@ -124,6 +124,21 @@ async def test_share_applies_to_idempotency_keys(
 
 
 @pytest.mark.asyncio
+async def test_share_applies_to_receipts_of_signals(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage, "MIN_KEY_BYTES", 0)
+    workflow = {"queue": "/blog/a", "id": "w", "key": "k", "kind": "workflow"}
+    async with teams(tmp_path, limits=Limits(max_stored_bytes=50_000)) as team:
+        assert await ask(team.blog, "modify", inserts=[workflow]) == "ok"
+        for number in range(200):
+            post = {"queue": "/blog/a", "key": "k", "name": "s", "signal_id": str(number)}
+            answer = await ask(team.blog, "modify", posts=[post])
+        assert "the token blog has used its quota" in answer
+        assert await insert(team.shop, "/shop/orders") == "ok"
+
+
+@pytest.mark.asyncio
 async def test_share_applies_to_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with teams(tmp_path, limits=Limits(min_disk_free_bytes=100_000)) as team:
         load = team.node.backend.load

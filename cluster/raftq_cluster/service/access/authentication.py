@@ -23,7 +23,7 @@ from raftq_cluster.service.access.authorization import (
     AuthorizedService,
     AuthorizedWaits,
 )
-from raftq_cluster.service.access.permissions import claim_refusal
+from raftq_cluster.service.access.permissions import refusal as permission_refusal
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
@@ -156,7 +156,7 @@ class Authenticator:
         # With a policy agent, the permission may come from the agent, so ``PolicyService`` rechecks its own waiting
         # claims.
         has_agent = self._restricted is not AuthorizedService
-        return None if has_agent else claim_refusal(principal, claim)
+        return None if has_agent else permission_refusal(principal.grants, claim)
 
 
 class Unauthenticated(AuthorizedService):

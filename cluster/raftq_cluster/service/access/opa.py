@@ -9,8 +9,8 @@ lacks.
    still refused, but its error names a permission that is really missing. A listing, or a read of tasks by id, is
    filtered instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these
    permissions alone but not together, none is granted.
-4. Only the state machine knows which further permissions a move needs (``move_permissions``). So the agent is asked
-   about all that it could need, separately, and those that it allows are granted too.
+4. Only the state machine knows which further permissions a move, an ack or a write to a doc set needs. So the agent is
+   asked about all that it could need, separately, and those that it allows are granted too.
 
 An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. It and the state
 machine check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
@@ -51,8 +51,7 @@ from raftq_cluster.core.permissions import (
     covers,
 )
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
-from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
-from raftq_cluster.service.access.worker_data import protected_queues
+from raftq_cluster.service.access.effects import EFFECTS
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
@@ -174,16 +173,29 @@ class PolicyService(AuthorizedService):
 
     async def _submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         async with self._submit_lock:
-            self.submit_checked(await asyncio.gather(*map(self._check, operations)), sink)
+            results = await asyncio.gather(*map(self._check, operations))
+            # The responses show what the agent has let the token read in any of these operations.
+            granted = {grant for _, grants in results for grant in grants}
+            self._service_with(tuple(granted)).submit_checked([it for it, _ in results], sink)
 
-    async def _check(self, operation: Operation) -> Operation | Refused:
+    async def _check(self, operation: Operation) -> tuple[Operation | Refused, Grants]:
         try:
-            return (await self._service_for(operation)).checked(operation)
+            granted = await self._granted_for(operation)
         except Refusal as refusal:
-            return Refused(refusal.code, refusal.detail)
+            return Refused(refusal.code, refusal.detail), ()
+        return self._service_with(granted).checked(operation), granted
+
+    def _service_with(self, granted: Grants) -> AuthorizedService:
+        return AuthorizedService(
+            self._service, self.principal, digest=self._digest, waits=self._waits, granted=granted
+        )
 
     async def _service_for(self, *requests: Operation | ReadRequest) -> AuthorizedService:
-        """Return a service with the token's permissions, plus those that the agent grants for these requests.
+        """Return a service with the token's permissions, plus those of :meth:`_granted_for`."""
+        return self._service_with(await self._granted_for(*requests))
+
+    async def _granted_for(self, *requests: Operation | ReadRequest) -> Grants:
+        """Return the permissions that the token lacks for these requests, and that the agent grants.
 
         The agent is told one claimant, that of the last request. So pass several requests only if the others have no
         claimant, as in ``[Forget, operation]`` from ``dialects/entroq/retries``.
@@ -196,8 +208,9 @@ class PolicyService(AuthorizedService):
         for request in map(_unwrap, requests):
             rows = await self._rows_of(_tasks_in(request))
             queues = {id_: row.queue for id_, row in rows.items()}
-            if isinstance(request, op.Modify):
-                possible.update(_possible_requirements(request, rows))
+            possible.update(
+                it for it in _possible_requirements(request, rows) if not it.pattern.endswith("*")
+            )
             requirements.update(
                 requirement
                 for requirement in (
@@ -214,9 +227,7 @@ class PolicyService(AuthorizedService):
         for missing in filter(None, (_missing(requirements, self._grants), further)):
             granted += await self._granted_permissions(claimant, missing, is_listing=is_listing)
         self.check_token()
-        return AuthorizedService(
-            self._service, self.principal, digest=self._digest, waits=self._waits, granted=granted
-        )
+        return granted
 
     async def _signal_requirements(
         self, request: Any, queues: Mapping[str, str]
@@ -300,13 +311,23 @@ def _missing(requirements: Iterable[Requirement], grants: Grants) -> list[Requir
     return [it for it in requirements if not covers(grants, it.permission, it.pattern)]
 
 
-def _possible_requirements(modify: op.Modify, rows: Mapping[str, TaskRow]) -> Iterator[Requirement]:
+def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterator[Requirement]:
+    if isinstance(request, dialect.Settle) and EFFECTS[dialect.SETTLE].may_need(request, ()):
+        yield Requirement(CHANGE, request.queue)
+    if not isinstance(request, op.Modify):
+        return
     worst_case = Facts(rows.get, has_logs=bool, has_dependents=bool, is_declared=bool)
-    for _id, any_of, queue in further_permissions(modify, worst_case):
-        if not queue.endswith("*"):
-            yield from (
-                Requirement(permission, queue) for permission in NAMES if permission & any_of
-            )
+    for _id, any_of, queue in further_permissions(request, worst_case):
+        yield from (Requirement(permission, queue) for permission in NAMES if permission & any_of)
+    docs = op.docs_of(request)
+    for parts in (docs.inserts, docs.changes, docs.deletes):
+        yield from (Requirement(CLAIM, part.namespace, is_namespace=True) for part in parts)
+    # Either of these lets the response show what has changed.
+    for permission in (READ, CLAIM):
+        yield from (Requirement(permission, it.namespace, is_namespace=True) for it in docs.changes)
+        for change in request.changes:
+            if change.id in rows:
+                yield Requirement(permission, change.queue or rows[change.id].queue)
 
 
 def _unwrap(request: Any) -> Any:
@@ -356,6 +377,8 @@ def _tasks_in(request: Any) -> Sequence[str]:
 
 def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
+    if hasattr(request, "header") and (effects := EFFECTS.get(request.kind)):  # an operation
+        yield from (Requirement(*it) for it in effects.needs(request, ()) if it[0] != ADMIN)
     match request:
         case op.Modify():
             yield from _modification_requirements(request, queues)
@@ -363,13 +386,6 @@ def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requireme
             yield from (Requirement(CLAIM, queue) for queue in queues.values())
         case op.ClaimDocs():
             yield from (Requirement(READ, queue) for queue in queues.values())
-            yield from (
-                Requirement(CLAIM, part.namespace, is_namespace=True) for part in request.sets
-            )
-        case Claim():
-            yield from (Requirement(CLAIM, queue) for queue in request.queues)
-        case dialect.Settle():
-            yield Requirement(PERMISSION_TO_SETTLE[request.action], request.queue)
         case _:
             yield from _read_requirements(request, queues)
 
@@ -378,14 +394,10 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
     required = required_permissions(request, lambda id_: queues.get(id_, ""))
     for _id, permission, queue, _is_source in required:
         yield Requirement(permission, queue)
-    for queue in protected_queues(request):
-        yield Requirement(CHANGE, queue)
     # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
     for insert in request.inserts:
         if op.InsertOptions(*insert.options).key_rule in op.REPLACING_RULES:
             yield Requirement(CHANGE, insert.queue)
-    for permission, namespace in permissions_for_docs(op.docs_of(request)):
-        yield Requirement(permission, namespace, is_namespace=True)
 
 
 def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:

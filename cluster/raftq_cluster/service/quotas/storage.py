@@ -7,7 +7,8 @@ to its prefix, the first segment of its queue or namespace. Three rules apply on
 - *Reserve*: part of the capacity is kept for operators, whose token has all permissions. They have no share either.
 - *Cap*: the tokens file can set a fixed limit for a prefix, which applies to every client.
 
-Idempotency keys take memory too. They belong to tokens, so each token has a share of them, and operators a reserve.
+Idempotency keys and the receipts of signals take memory too. They belong to tokens, so each token has a share of them,
+and operators a reserve. ``access.effects`` says what an operation can store.
 
 Memory and disk use differ between nodes, so the state machine cannot know them. This module translates what is free
 into a logical size, and puts that into the operation's header. It omits a limit that is further away than all requests
@@ -25,7 +26,9 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.handlers.ceilings import SHARE_RATIO, exceeded, is_over_quota
 from raftq_cluster.core.outcomes import Outcome, Refused
+from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixCap, StoreLimit
+from raftq_cluster.service.access.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
 HEADROOM_DIVISOR: Final = 4  # work in progress can exceed ``max_stored_bytes`` by up to a quarter
@@ -98,15 +101,19 @@ class StorageQuotas:
 
     def with_ceilings(self, operation: Any, limits: Sequence[StoreLimit] = ()) -> op.Operation:
         """Return an operation whose header has the quotas that concern it, and ``limits`` if it can grow the store."""
-        header = op.header_of(operation) if getattr(operation, "header", ()) else op.NO_HEADER
-        has_key_share = self.is_enabled and header.key and header.token and not header.is_operator
+        effects = EFFECTS.get(operation[KIND])
+        if effects is None:  # the node's own operations have no quota
+            return operation  # type: ignore[no-any-return] # any operation
+        header = op.header_of(operation)
+        has_quota = self.is_enabled and header.token and not header.is_operator
+        has_key_share = has_quota and (header.key or effects.stores_keys(operation))
         max_key_bytes = _clamp(self.max_key_bytes) if has_key_share else None
-        if (limits or self._caps) and op.can_grow(operation):
+        if (limits or self._caps) and effects.stores_data(operation):
             ceilings = Ceilings(max_key_bytes, limits, *self._caps_for(operation))
         elif has_key_share:
             ceilings = Ceilings(max_key_bytes)
         else:
-            return operation  # type: ignore[no-any-return] # any operation
+            return operation  # type: ignore[no-any-return] # likewise
         header = header._replace(ceilings=ceilings)
         return op.replace_header(operation, header)  # type: ignore[no-any-return] # likewise
 

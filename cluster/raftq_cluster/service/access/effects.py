@@ -1,0 +1,155 @@
+"""Say for each operation of a client which permissions it needs, and which quotas it is charged to. Pure.
+
+``EFFECTS`` is the only such table. Tokens (``permissions``), policy agents (``opa``) and storage quotas
+(``quotas.storage``) all read it, whichever protocol has built the operation. An operation that it lacks is refused, and
+an entry has no defaults, so a new operation cannot omit a check. The two teams of ``scripts/swarm`` compare each entry
+with what its operation does to the state.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raftq_cluster.core import dialect_operations as dialect
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.permissions import (
+    ADMIN,
+    ALL,
+    CHANGE,
+    CLAIM,
+    DELETE,
+    INSERT,
+    READ,
+    Grants,
+    allows,
+)
+from raftq_cluster.service.access.worker_data import is_worker_namespace, protected_queues
+
+Need: TypeAlias = tuple[int, str, bool]
+"""A permission, the name on which it is needed, and whether that is a namespace. ``ADMIN`` is needed on a pattern."""
+
+
+class Effects(NamedTuple):
+    """What one kind of operation can do. Each field is a function of the operation.
+
+    Attributes:
+        needs: the permissions on the queues and namespaces that it names. It may omit what the grants allow.
+        may_need: a bit mask of the permissions that depend on the state, such as the queue of a task with some id.
+            Unless the token has them everywhere, its grants go into the log, and the state machine checks them
+            (``core.handlers.authorization``).
+        stores_data: whether it can add to what a prefix stores.
+        stores_keys: whether it can store records among the idempotency keys, besides its own key.
+    """
+
+    needs: Callable[[Any, Grants], Iterable[Need]]
+    may_need: Callable[[Any, Grants], int]
+    stores_data: Callable[[Any], bool]
+    stores_keys: Callable[[Any], bool]
+
+
+def _never(_operation: Any) -> bool:
+    return False
+
+
+def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
+    for insert in modify.inserts:
+        yield INSERT, insert.queue, False
+    for queue in protected_queues(modify, grants):
+        yield CHANGE, queue, False
+    if not modify.more:
+        return
+    docs = op.docs_of(modify)
+    for permission, parts in (
+        (INSERT, docs.inserts),
+        (CHANGE, docs.changes),
+        (DELETE, docs.deletes),
+        (READ, docs.depends),
+        (CLAIM, docs.leases),
+    ):
+        for part in parts:
+            yield permission, part.namespace, True
+    for doc in docs.inserts:
+        if is_worker_namespace(doc.namespace):
+            yield CHANGE, doc.namespace, True
+
+
+def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
+    needed = ALL if modify.more else 0
+    for insert in modify.inserts:
+        if insert.options:  # it may wait for a task, or replace one
+            needed = ALL
+    if modify.changes:  # one may be a move, or wait for a task
+        needed |= CHANGE | DELETE | INSERT | READ
+    if modify.deletes:  # one may give a child its outcome
+        needed |= DELETE | CHANGE
+    if modify.depends:
+        needed |= READ
+    return needed
+
+
+def _has_posts(modify: op.Modify) -> bool:
+    """Return whether a modification sends signals, whose receipts are stored like idempotency keys."""
+    return bool(op.more_of(modify).posts)
+
+
+def _settle_needs(settle: dialect.Settle, _grants: Grants) -> Iterable[Need]:
+    return [(DELETE if settle.action == dialect.ACK else CLAIM, settle.queue, False)]
+
+
+def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
+    """An ack can give a child its outcome, and a nack can reschedule a task. Most workers may do both in this queue."""
+    return 0 if settle.action == dialect.TOUCH or allows(grants, CHANGE, settle.queue) else CHANGE
+
+
+EFFECTS: Final[dict[int, Effects]] = {
+    op.CLAIM: Effects(
+        needs=lambda claim, _: [(CLAIM, queue, False) for queue in claim.queues],
+        may_need=lambda _claim, _: 0,
+        stores_data=_never,
+        stores_keys=_never,
+    ),
+    op.MODIFY: Effects(
+        needs=_modify_needs,
+        may_need=_modify_may_need,
+        stores_data=op.can_grow,
+        stores_keys=_has_posts,
+    ),
+    op.RENEW: Effects(
+        needs=lambda _renew, _: (),
+        may_need=lambda _renew, _: CLAIM,
+        stores_data=_never,
+        stores_keys=_never,
+    ),
+    dialect.SETTLE: Effects(
+        needs=_settle_needs,
+        may_need=_settle_may_need,
+        stores_data=_never,
+        stores_keys=_never,
+    ),
+    op.CLAIM_DOCS: Effects(
+        needs=lambda claim, _: [(CLAIM, it.namespace, True) for it in claim.sets],
+        may_need=lambda claim, _: READ if claim.task[0] else 0,  # the task whose lease it shares
+        stores_data=op.can_grow,
+        stores_keys=_never,
+    ),
+    # The state machine applies the share of the settings to every token (``core.handlers.ceilings``).
+    op.CONFIGURE: Effects(
+        needs=lambda configure, _: [(ADMIN, configure.pattern, False)],
+        may_need=lambda _configure, _: 0,
+        stores_data=_never,
+        stores_keys=_never,
+    ),
+    op.CHANGE_SETTINGS: Effects(
+        needs=lambda change, _: [(ADMIN, change.settings.pattern, False)],
+        may_need=lambda _change, _: 0,
+        stores_data=_never,
+        stores_keys=_never,
+    ),
+    # It reaches only the keys of the token in its header.
+    op.FORGET: Effects(
+        needs=lambda _forget, _: (),
+        may_need=lambda _forget, _: 0,
+        stores_data=_never,
+        stores_keys=_never,
+    ),
+}
+"""By the kind of operation, for those that clients may send."""
