@@ -307,7 +307,7 @@ async def test_refused_change_of_attributes_leaves_retention(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("setting", "origin"), [("", "https://node"), ("http://lb:80/", "http://lb:80")]
+    ("setting", "origin"), [("", "https://localhost"), ("http://lb:80/", "http://lb:80")]
 )
 async def test_queue_url_has_configured_origin(setting, origin):
     async with serving(sqs_origin=setting) as node, node.peer() as peer:
