@@ -6,9 +6,8 @@ An app registers functions and finds their jobs. :mod:`raftq.jobs.functions` enq
 
 import re
 import sys
-import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
@@ -18,7 +17,6 @@ from typing import (
     Concatenate,
     Final,
     ParamSpec,
-    TypeAlias,
     TypeVar,
     Unpack,
     get_args,
@@ -26,12 +24,12 @@ from typing import (
 )
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
 from raftq.jobs.config import JobOptions, WorkflowOptions, config_of
-from raftq.jobs.definition import InMemory
-from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
+from raftq.jobs.definition import AppState, app_state, spec_of
+from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, handle_of
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
 from raftq.jobs.job_state import State
@@ -44,7 +42,6 @@ from raftq.jobs.migration_hints import (
 from raftq.jobs.resources import AsyncResource, Resource
 from raftq.jobs.serialization.arguments import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
-from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.names import MAX_JOB_QUEUE_BYTES, SCHEDULES_SUFFIX, queues_of, role_of
 from raftq.worker.handlers import is_async_function
@@ -58,15 +55,6 @@ T = TypeVar("T")
 
 WORKFLOW_KEEP: Final = "1d"
 TIMEOUT_S: Final = 5.0  # short, because jobs are often enqueued while a user waits
-
-
-_NO_SPAN: Final = nullcontext()
-
-AroundEnqueue: TypeAlias = Callable[[Job[Any], Insert], AbstractContextManager[None]]
-
-
-def _untraced(_job: Job[Any], _insert: Insert) -> AbstractContextManager[None]:
-    return _NO_SPAN
 
 
 class _Decorator:
@@ -139,31 +127,16 @@ class App(MigrationHints):
         self.path = path.rstrip("/")
         self.functions: dict[str, JobFunction[..., Any]] = {}
         """The job functions, by the names of their queues."""
-        self._middlewares: list[Middleware] = []
-        self._around_enqueue: AroundEnqueue = _untraced
-        """A tracing hook. It gets a job and its insert, and returns a context manager that wraps the enqueue."""
-        self._in_memory: InMemory | None = None
-        """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
-        self._nodes = url
-        """The ``url`` argument. None means ``RAFTQ_URL``, or a node on this machine."""
-        self._timeout_s = duration_s(timeout)
-        self._lock = threading.RLock()  # so that only one thread creates the client
-        self._client = url if isinstance(url, Client) else None
+        self._state = AppState(url, duration_s(timeout))
 
     @property
     def client(self) -> Client:
         """The client that enqueues jobs. Unless one was passed in, it is created on first use."""
-        if (in_memory := self._in_memory) is not None:
-            return in_memory.client
-        with self._lock:
-            if self._client is None:
-                assert not isinstance(self._nodes, Client)
-                self._client = Client(self._nodes, timeout=self._timeout_s)
-            return self._client
+        return self._state.client
 
     @client.setter
     def client(self, client: Client) -> None:
-        self._client = client
+        self._state.client = client
 
     # --- define jobs ----------------------------------------------------------------------------
 
@@ -230,7 +203,7 @@ class App(MigrationHints):
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
         job_function: JobFunction[..., Any] = function_class(self, function, queue, config)
         if config.keep_ms is not None:  # otherwise results are dropped, so any type will do
-            job_function._arguments.check_result()
+            spec_of(job_function).arguments.check_result()
         if config.schedule is not None:
             _check_needs_no_arguments(job_function)
         self.functions[queue] = job_function
@@ -299,7 +272,7 @@ class App(MigrationHints):
         """
         if not is_async_middleware(function):
             _check_generator(function, "middleware")
-        self._middlewares.append(function)
+        self._state.middlewares.append(function)
         return function
 
     @overload
@@ -327,7 +300,7 @@ class App(MigrationHints):
         """
         if isinstance(client := options.get("client"), Client):
             for app in (self, *others):
-                app._adopt_client(client)
+                app_state(app).adopt_client(client)
         return worker_of([self, *others], **options)
 
     def batch(self) -> Batch:
@@ -364,7 +337,9 @@ class App(MigrationHints):
         for function in self.functions.values():
             cursor = None
             while cursor != "":
-                jobs, cursor = self.client._run(partial(_page_of_jobs, function, state, cursor))
+                jobs, cursor = bridge_of(self.client).run(
+                    partial(_page_of_jobs, function, state, cursor)
+                )
                 yield from jobs
 
     async def ajobs(self, state: State | None = None) -> AsyncIterator[Job[Any]]:
@@ -372,7 +347,7 @@ class App(MigrationHints):
         for function in self.functions.values():
             cursor = None
             while cursor != "":
-                jobs, cursor = await self.client._arun(
+                jobs, cursor = await bridge_of(self.client).arun(
                     partial(_page_of_jobs, function, state, cursor)
                 )
                 for job in jobs:
@@ -384,11 +359,11 @@ class App(MigrationHints):
         Raises:
             JobNotFound: the app has no such job, or the job was deleted after it had finished.
         """
-        return self.client._run(partial(self._find, id_))
+        return bridge_of(self.client).run(partial(self._find, id_))
 
     async def afind(self, id_: str, /) -> Job[Any]:
         """The same as :meth:`find`, for ``async`` programs."""
-        return await self.client._arun(partial(self._find, id_))
+        return await bridge_of(self.client).arun(partial(self._find, id_))
 
     async def _find(self, id_: str, client: AsyncClient) -> Job[Any]:
         with suppress(NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
@@ -400,12 +375,6 @@ class App(MigrationHints):
             f"{self.path} has no job {id_!r}: it has ended and was not kept, or was never enqueued"
         )
         raise await job_not_found(client, id_, self.functions, message)
-
-    def _adopt_client(self, client: Client) -> None:
-        """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
-        with self._lock:
-            if self._client is None and self._nodes is None and self._in_memory is None:
-                self._client = client
 
 
 async def _page_of_jobs(
@@ -419,9 +388,7 @@ async def _page_of_jobs(
     page = await client.jobs(
         queue=function.queue, state=state or "", cursor=cursor or "", omit_values=True
     )
-    return [
-        function._handle_class(function, task.id, key=task.key) for task in page.tasks
-    ], page.next
+    return [handle_of(function, task.id, key=task.key) for task in page.tasks], page.next
 
 
 def _reserved_role(queue: str) -> str:
@@ -435,7 +402,7 @@ def _reserved_role(queue: str) -> str:
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:
     try:
-        function._arguments.encode((), {}, encode_custom, decode_custom)
+        spec_of(function).arguments.encode((), {}, encode_custom, decode_custom)
     except TypeError as error:
         raise TypeError(
             f"{error}. A schedule passes no arguments: write a job without parameters that calls {function.name}"

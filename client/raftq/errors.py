@@ -6,7 +6,7 @@ retried such a call before it raises. The first line of a class's docstring is i
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, Final
 
 from raftq.wire.codes import CODES
 
@@ -21,10 +21,6 @@ class RaftqError(Exception):
     """A stable name for the kind of error, such as ``"too_large"``."""
     retryable: bool = False
     """Whether the same call, with the same idempotency key, can succeed later."""
-    # Whether this error proves that no earlier attempt of the call was applied either (see
-    # ``transport/failed_attempts.py``). It does if the node has checked the idempotency key, or would have refused
-    # every attempt alike. ``PermissionDenied`` does not, because the token may have been valid for an earlier attempt.
-    _definitive: ClassVar[bool] = False
 
     def __init__(self, detail: str = "", *, code: str = "") -> None:
         super().__init__(detail or (type(self).__doc__ or "").partition("\n")[0])
@@ -56,28 +52,24 @@ class InvalidRequest(RaftqError, ValueError):  # noqa: N818 - public name
     """The request has an invalid field or value."""
 
     code = "invalid"
-    _definitive = True
 
 
 class NotFound(RaftqError, LookupError):  # noqa: N818 - public name
     """There is no such task, or no such node."""
 
     code = "task_not_found"
-    _definitive = True
 
 
 class ChangeRefused(RaftqError):  # noqa: N818 - public name
     """The membership change was refused."""
 
     code = "change_refused"
-    _definitive = True
 
 
 class ImportRefused(RaftqError):  # noqa: N818 - public name
     """The file cannot be imported into this store."""
 
     code = "import_refused"
-    _definitive = True
 
 
 class CursorExpired(RaftqError):  # noqa: N818 - public name
@@ -95,7 +87,6 @@ class DependencyError(RaftqError):
     """
 
     code = "dependency"
-    _definitive = True
 
     def __init__(
         self, detail: str = "", *, code: str = "", failed: Sequence["FailedPart"] = ()
@@ -112,7 +103,6 @@ class TooLarge(RaftqError, ValueError):  # noqa: N818 - public name
     """A size limit is exceeded. ``limit_name`` and ``limit`` say which."""
 
     code = "too_large"
-    _definitive = True
 
 
 class PermissionDenied(RaftqError):  # noqa: N818 - public name
@@ -287,3 +277,22 @@ def error_of(problem: "ProblemDetails") -> RaftqError:
     error.limit_name = problem.limit_name or ""
     error.retry_after_ms = problem.retry_after_ms or None
     return error
+
+
+def is_definitive(error: RaftqError) -> bool:
+    """Return whether an error proves that no earlier attempt of the call was applied either.
+
+    It does if the node has checked the idempotency key, or would have refused every attempt alike. ``PermissionDenied``
+    does not, because the token may have been valid for an earlier attempt. See ``transport/failed_attempts.py``.
+    """
+    return isinstance(error, _DEFINITIVE)
+
+
+_DEFINITIVE: Final = (
+    InvalidRequest,
+    NotFound,
+    ChangeRefused,
+    ImportRefused,
+    DependencyError,
+    TooLarge,
+)

@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, Final
 
 import raftq
+from raftq.jobs.functions import prepare
 from raftq.workflows import WorkflowReport
 from raftq.workflows.journal import read_journal
 from raftq_cluster.core.restore import restore
@@ -148,7 +149,7 @@ class DisturbedRun(Run):
         if number == WORKFLOWS:
             return
         key = random.choice("aaab") if "reruns" in self._incidents else ""
-        _, insert = self.world.workflow._prepare((self.program.root.parts[number].label,), {})
+        _, insert = prepare(self.world.workflow, (self.program.root.parts[number].label,), {})
         id_ = f"order-{number}-{self.counts['restores']}"
         insert = replace(
             insert, id=id_, key=key, if_key_exists="replace", group=random.choice("ggh")

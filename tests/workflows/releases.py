@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 import raftq
+from raftq.jobs.definition import spec_of
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import ANY_SIGNAL
 from raftq.workflows import CodeChanged
@@ -229,7 +230,7 @@ class Deploys:
     def _mismatch(self, number: int, task: raftq.Task, journal: list[wire.JournalEntry]) -> str:
         workflow: Any = self._app(number).functions[QUEUE]
         try:
-            workflow._check_journal(journal, task)
+            spec_of(workflow).check_journal(journal, task)
         except CodeChanged as error:
             return str(error)
         return ""

@@ -15,10 +15,12 @@ from typing import Any, Final, Literal, Protocol, TypeVar
 from unittest import mock
 
 import raftq
+from raftq.jobs.functions import prepare
 from raftq.testing.memory import MemoryQueue, _MemoryTransport
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import DeliveryReply
 from raftq.worker import worker
+from raftq.worker.worker import control_of
 from raftq.workflows import WorkflowReport, definition, replay_cache, runner
 from raftq.workflows.journal import read_journal
 from raftq_cluster.core.machine import Machine
@@ -111,7 +113,7 @@ class _Connection(_MemoryTransport):
         self.is_dead = self.is_leaving = False
         self.client = raftq.AsyncClient(transport=self, clock=run.clock)
         self.worker = app.worker(client=self.client, concurrency=100, lease=LEASE_S, drain=MAX_S)
-        self.worker._background = None
+        control_of(self.worker).background = None
         run.apps_by_worker[self.client.claimant] = app
         self.serving = asyncio.create_task(self.worker.serve())
 
@@ -228,12 +230,12 @@ class Run:
                 for each in self._runners[id_]:
                     each.notice_inbox()
         for connection in [it for it in self._connections if not it.is_dead]:
-            for lease in [run.lease for run in connection.worker._active_runs]:
+            for lease in [run.lease for run in control_of(connection.worker).active_runs]:
                 task = machine.tasks.get(lease.task.id) if lease.on_task_changed else None
                 holder = connection, lease.task.id
                 if task is not None and task.is_cancelled() and holder not in self._cancelled:
                     self._cancelled.add(holder)
-                    await connection.worker._services.leases.read_again([lease])
+                    await control_of(connection.worker).services.leases.read_again([lease])
 
     def forget_announcements(self, restored: Machine) -> None:
         """Continue from the inboxes of a restored cluster, without telling the workers."""
@@ -255,7 +257,7 @@ class Run:
         old.is_dead, old.is_leaving = is_dead, True
         old.worker.stop_when_done()
         if is_dead:
-            for run in old.worker._active_runs:
+            for run in control_of(old.worker).active_runs:
                 run.abandon()
             old.serving.cancel()
         self._takeovers.append(asyncio.create_task(self._take_over(old)))
@@ -307,7 +309,7 @@ class Run:
         await self._check_leftovers()
 
     async def _enqueue_first(self) -> None:
-        _, insert = self.world.workflow._prepare((self.program.root.label,), {})
+        _, insert = prepare(self.world.workflow, (self.program.root.label,), {})
         await self.client.modify(inserts=[replace(insert, id="order", key=self._key)])
 
     async def _check_leftovers(self) -> None:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from raftq.client.async_client import AsyncClient, DocList
+from raftq.client.async_client import AsyncClient, DocList, calls_of
 from raftq.errors import DependencyError
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Insert, Modified
@@ -53,7 +53,7 @@ class ExpiringDocs:
             known_version=[*versions.values()],
             wait_ms=math.ceil(wait_s * 1_000),
         )
-        return (await client._calls.reply("docs", request, DocList, wait_s)).docs
+        return (await calls_of(client).reply("docs", request, DocList, wait_s)).docs
 
     async def replaced(self, client: AsyncClient, doc: Doc, after: int) -> list[Any]:
         """Return the values that a doc has had since the version ``after``, as far as ``keeps_old`` has kept them."""

@@ -23,6 +23,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from raftq.app import App
 from raftq.jobs.current import CurrentJob
+from raftq.jobs.definition import app_state
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
 from raftq.wire.job_header import HEADER
@@ -70,7 +71,7 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
             # context is never detached, because each run has its own context variables.
             attach(trace.set_span_in_context(NonRecordingSpan(span_context)))
 
-    app._around_enqueue = send
+    app_state(app).around_enqueue = send
 
 
 @contextmanager

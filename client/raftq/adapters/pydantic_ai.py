@@ -23,7 +23,7 @@ from raftq.errors import MisuseError
 from raftq.jobs.serialization.stored_errors import name_of
 from raftq.worker.handlers import is_async_function
 from raftq.workflows.determinism import NondeterminismWarning
-from raftq.workflows.flow import AsyncFlow, running_flow
+from raftq.workflows.flow import RunningBody, running_body
 from raftq.workflows.machine import Command
 from raftq.workflows.values import digest_of
 
@@ -40,20 +40,20 @@ _agent_run: Final = ContextVar[_AgentRun]("raftq_agent_run")
 _tool_usage: Final = ContextVar[RunUsage | None]("raftq_tool_usage", default=None)
 
 
-def _flow() -> AsyncFlow:
-    if (flow := running_flow.get()) is None:
+def _body() -> RunningBody:
+    if (body := running_body.get()) is None:
         raise MisuseError("an agent with RaftqDurability needs an async def workflow")
-    return flow
+    return body
 
 
 def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Command:
-    retry_if = _flow()._workflow._config.retry_if
+    retry_if = _body().config.retry_if
 
     def is_retryable(error: Exception) -> bool:
         is_final = isinstance(error, ModelRetry | Warning) or durable_exec.is_non_retryable(error)
         return not is_final and (retry_if is None or retry_if(error))
 
-    flow = _flow().options(name=name, retry_if=is_retryable)
+    flow = _body().flow.options(name=name, retry_if=is_retryable)
     return cast(Command, flow.step(function, *args, **kwargs))
 
 
@@ -103,7 +103,7 @@ class _Steps(durable_exec.JournalCallableOperationBackend[None]):
             run.last_request = _operation(name, body, _prompt_of(context))
             return await run.last_request
         if run.last_request is not None and any(map(_is_rejection, cache_key)):
-            _flow()._machine.discard_output(run.last_request)
+            _body().machine.discard_output(run.last_request)
         return await _operation(name, body)
 
 
@@ -193,13 +193,13 @@ class RaftqDurability(durable_exec.BaseDurabilityCapability[Any]):
         )
 
     def get_default_run_id(self) -> str | None:
-        return str(_flow().uuid()) if self.in_durable_context else None
+        return str(_body().flow.uuid()) if self.in_durable_context else None
 
     def get_default_conversation_id(self, run_id: str) -> str | None:
         return durable_exec.conversation_id_from_run_id(run_id) if self.in_durable_context else None
 
     def get_run_clock(self) -> Callable[[], datetime] | None:
-        return _flow().now if self.in_durable_context else None
+        return _body().flow.now if self.in_durable_context else None
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
         if not self.in_durable_context:
@@ -208,11 +208,11 @@ class RaftqDurability(durable_exec.BaseDurabilityCapability[Any]):
             if not hasattr(function, "_is_step"):
                 _warn_about_callback(name_of(function))
         _agent_run.set(_AgentRun())  # this hook has a task of its own
-        machine = _flow()._machine
+        machine = _body().machine
         telemetry = durable_exec.replay_scope(
             is_replaying=lambda: machine.is_replaying or machine.loop.is_closed()
         )
-        with override_now_utc(_flow().now), disable_threads(), telemetry:
+        with override_now_utc(_body().flow.now), disable_threads(), telemetry:
             return await super().wrap_run(ctx, handler=handler)
 
     async def after_output_process(
@@ -228,4 +228,4 @@ class RaftqDurability(durable_exec.BaseDurabilityCapability[Any]):
         return replace(super()._durable_run_context(ctx), usage=_tool_usage.get() or ctx.usage)
 
     async def _patched(self, patch_id: str) -> bool:
-        return _flow().patched(patch_id)
+        return _body().flow.patched(patch_id)

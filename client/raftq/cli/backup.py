@@ -18,7 +18,7 @@ from raftq.cli.invocation import Invocation
 from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses
 from raftq.errors import RaftqError
 from raftq.platforms import sync
-from raftq.transport.credentials import Credentials
+from raftq.transport.credentials import Credentials, with_defaults
 from raftq.transport.urls import Address, split_secret
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def resolve_nodes(invocation: Invocation) -> tuple[Credentials, list[Address]]:
     names = ("token_file", "ca", "cert", "key")
     files = {name: getattr(invocation, name) for name in names}
     _, token_in_url = split_secret(url)
-    credentials = Credentials(**files)._with_defaults(token_in_url)
+    credentials = with_defaults(Credentials(**files), token_in_url)
 
     def cluster() -> "ClusterReply":
         with invocation.client() as client:

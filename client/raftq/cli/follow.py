@@ -5,6 +5,7 @@ import click
 from raftq import Client, StreamEvent
 from raftq.cli.invocation import Invocation
 from raftq.cli.output import json_text
+from raftq.client.sync_client import bridge_of
 from raftq.jobs.streams import StreamReader
 from raftq.wire.printable import printable
 
@@ -20,7 +21,7 @@ def follow(invocation: Invocation, client: Client, id_: str) -> bool:
     reader, is_in_line = StreamReader(id_, 0), False
     steps_with_output = set[str]()
     while True:
-        for event in client._run(reader.read):
+        for event in bridge_of(client).run(reader.read):
             if event.type == "chunk":
                 steps_with_output.add(event.step)
             elif event.type in {"retry", "discard"} and invocation.printer.is_table:

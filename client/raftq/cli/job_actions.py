@@ -1,9 +1,12 @@
 """Send a cancellation or a requeue to the node, page by page, and report what has happened to the tasks."""
 
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftq.cli.reports import report_count
+from raftq.client.async_client import send_action
+from raftq.client.sync_client import bridge_of
 from raftq.wire.jobs import MAX_IDS, ActionResult, CancelRequest, RequeueRequest
 from raftq.wire.printable import printable
 
@@ -43,7 +46,7 @@ class Tally:
         ids, cursor = request.ids, ""
         while True:
             request.ids, ids, request.cursor = ids[:MAX_IDS], ids[MAX_IDS:], cursor
-            reply = client._send_action(request)
+            reply = bridge_of(client).call(partial(send_action, request=request))
             self.before, cursor = reply.before or 0, reply.next or ""
             for result in reply.results:
                 self._add(result, is_named=bool(request.ids))

@@ -9,13 +9,15 @@ import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from raftq import AsyncClient, Client, Task
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under
 from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.client.async_client import FIRST
+from raftq.client.sync_client import bridge_of
+from raftq.jobs.definition import app_state, spec_of
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
@@ -23,6 +25,7 @@ from raftq.jobs.serialization.arguments import decode_custom
 from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq.workflows import CodeChanged, Workflow
+from raftq.workflows.definition import WorkflowSpec
 from raftq.workflows.journal import read_journal
 
 READS_IN_FLIGHT: Final = 32  # of journals; one at a time, each workflow would cost a round trip
@@ -47,7 +50,7 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     with client_for_apps(apps, invocation) as client:
         for app in apps:
             # As in a worker, an app that names no nodes uses this client.
-            app._adopt_client(client)
+            app_state(app).adopt_client(client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         # Ask the cluster, because it may have jobs of functions that the new code lacks. A nested app, such
         # as /shop/admin, counts as a part of /shop, so ``modules`` must include it.
@@ -80,7 +83,7 @@ def _replay_queue(
     cannot_continue, is_workflow = {}, False
     for tasks in _unfinished(client, queue):
         has_journals = isinstance(function, Workflow)
-        journals = client._run(partial(_journals, tasks)) if has_journals else {}
+        journals = bridge_of(client).run(partial(_journals, tasks)) if has_journals else {}
         for task in tasks:
             if why := _mismatch(client, functions, task, journals.get(task.id, [])):
                 is_dead = task.queue != queue
@@ -124,14 +127,14 @@ def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Jo
 
     try:
         if isinstance(function, Workflow):
-            resumed = function._check_journal(journal, task)
+            resumed = cast(WorkflowSpec, spec_of(function)).check_journal(journal, task)
         else:
             refuse_workflow(function, task)
-            function._arguments.decode(task.value, decode)
+            spec_of(function).arguments.decode(task.value, decode)
     except (CodeChanged, TypeError) as error:
         return str(error)
     for child in [it for id_ in resumed for it in client.tasks(id=id_)]:
-        entries = client._run(partial(read_journal, id_=child.id))
+        entries = bridge_of(client).run(partial(read_journal, id_=child.id))
         if why := _mismatch(client, functions, child, entries):
             return f"in its child {child.id}, {why}"
     return ""

@@ -11,6 +11,7 @@ import click
 from click.core import ParameterSource
 
 from raftq.cli.invocation import Invocation
+from raftq.jobs.definition import app_state, spec_of
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -104,7 +105,7 @@ def _common_nodes(apps: "Sequence[App]", invocation: Invocation) -> "str | Clien
     path_by_nodes = {
         _nodes_of(app, invocation): app.path
         for app in apps
-        if not all(function._config.is_external for function in app.functions.values())
+        if not all(spec_of(function).config.is_external for function in app.functions.values())
     }
     if len(path_by_nodes) > 1:
         paths = " and ".join(path_by_nodes.values())
@@ -126,7 +127,7 @@ def _nodes_of(app: "App", invocation: Invocation) -> "str | Client":
     """Return an app's own client, or else the URLs of its nodes as one string."""
     from raftq import Client
 
-    nodes = app._nodes or invocation.resolved_url
+    nodes = app_state(app).nodes or invocation.resolved_url
     return nodes if isinstance(nodes, str | Client) else ",".join(nodes)
 
 

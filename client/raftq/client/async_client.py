@@ -25,7 +25,7 @@ from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
 from raftq.model.history import HistoryPage, WorkflowPage
-from raftq.model.streams import StreamEvent
+from raftq.model.streams import StreamEvent, stream_event_of
 from raftq.model.task_logs import Append, Emit, Post, Trim, add_emits, add_log_parts
 from raftq.model.tasks import (
     Change,
@@ -189,10 +189,11 @@ class AsyncClient:
     ) -> None:
         self.claimant = claimant or default_claimant()
         self.clock = clock
-        self._max_value_bytes = max_value_bytes
         max_body_bytes = max(MAX_BODY_BYTES, 2 * max_value_bytes)  # for base64 and other fields
         transport = transport or open_transport(urls, max_body_bytes, credentials=credentials)
-        self._calls = Calls(transport, duration_s(timeout), self._release_unstarted, clock)
+        self._calls = Calls(
+            transport, duration_s(timeout), self._release_unstarted, clock, max_value_bytes
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -276,18 +277,18 @@ class AsyncClient:
         request = documents.ModifyRequest(
             claimant=claimant or self.claimant,
             by=self.claimant if claimant not in {"", self.claimant} else "",
-            inserts=[insert_document(insert, self._max_value_bytes) for insert in inserts],
-            changes=[change_document(change, self._max_value_bytes) for change in changes],
+            inserts=[insert_document(insert, self._calls.max_value_bytes) for insert in inserts],
+            changes=[change_document(change, self._calls.max_value_bytes) for change in changes],
             deletes=[delete_document(delete) for delete in deletes],
             depends=versions_of(depends),
             dry_run=dry_run,
         )
-        max_bytes = self._max_value_bytes
+        max_bytes = self._calls.max_value_bytes
         add_docs(request, max_bytes, doc_inserts, doc_changes, doc_deletes, doc_depends, doc_leases)
         add_log_parts(request, max_bytes, appends, trims, posts)
         add_emits(request, emits)
         known = [change.task for change in changes]
-        return await self._send_modification(request, idempotency_key, known)
+        return await send_modification(self, request, idempotency_key, known)
 
     async def renew(
         self,
@@ -462,7 +463,7 @@ class AsyncClient:
         reply = await self._calls.wait(
             "stream", request, StreamReply, duration_ms(wait), lambda reply: bool(reply.events)
         )
-        return [StreamEvent._of(event) for event in reply.events]
+        return [stream_event_of(event) for event in reply.events]
 
     async def time(self) -> int:
         """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""
@@ -1003,13 +1004,13 @@ class AsyncClient:
         Raises:
             InvalidRequest: two of the tasks have the same id. No task was inserted.
         """
-        wire_inserts = [insert_document(insert, self._max_value_bytes) for insert in inserts]
+        wire_inserts = [insert_document(insert, self._calls.max_value_bytes) for insert in inserts]
         check_unique_ids(wire_inserts)
         inserted: list[Task] = []
         while len(inserted) < len(wire_inserts):
             batch = _next_batch(wire_inserts, len(inserted))
             request = documents.ModifyRequest(claimant=self.claimant, inserts=batch)
-            inserted += (await self._send_modification(request)).inserted
+            inserted += (await send_modification(self, request)).inserted
         return inserted
 
     async def delete(self, *tasks: Task | Target | Delete) -> None:
@@ -1148,20 +1149,12 @@ class AsyncClient:
         error_class = NotFound if problems[0].outcome == "not_found" else InvalidRequest
         raise error_class(problems[0].detail + others)
 
-    async def _send_action(
-        self, request: job_api.CancelRequest | job_api.RequeueRequest
-    ) -> job_api.ActionReply:
-        """Send one request to cancel or requeue, with any of its fields. With a filter, the reply is one page."""
-        verb = "cancel" if isinstance(request, job_api.CancelRequest) else "requeue"
-        request = replace(request, claimant=self.claimant)
-        return await self._calls.change(verb, request, job_api.ActionReply, request.idempotency_key)
-
     async def _all_results(
         self, request: job_api.CancelRequest | job_api.RequeueRequest
     ) -> list[job_api.ActionResult]:
         results: list[job_api.ActionResult] = []
         while True:
-            reply = await self._send_action(request)
+            reply = await send_action(self, request)
             results += reply.results
             if not reply.next:
                 return results
@@ -1191,42 +1184,62 @@ class AsyncClient:
         """Return a new idempotency key, for a call that you may have to retry."""
         return self._calls.new_key()
 
-    async def _send_modification(
-        self,
-        request: documents.ModifyRequest,
-        idempotency_key: str = "",
-        known: Sequence[Task | None] = (),
-    ) -> Modified:
-        """Like :meth:`modify`, but send a prepared request.
-
-        ``known`` has the old task for each change, so that the returned tasks keep their values and errors.
-        """
-
-        def matches_request(reply: Modified) -> bool:
-            return _reply_matches(reply, request)
-
-        if request.dry_run:
-            modified = await self._calls.reply("modify", request, Modified)
-            if not matches_request(modified):
-                raise ProtocolError("the response does not match the modification")
-        else:
-            modified = await self._calls.change(
-                "modify", request, Modified, idempotency_key, matches_request
-            )
-        return complete_reply(modified, request, known or [None] * len(request.changes))
-
-    def _enqueue(
-        self, inserts: Sequence[Insert], idempotency_key: str = ""
-    ) -> Coroutine[Any, Any, Receipts]:
-        parts = [insert_document(insert, self._max_value_bytes) for insert in inserts]
-        request = documents.ModifyRequest(claimant=self.claimant, inserts=parts)
-        return self._calls.change(
-            "modify", request, Receipts, idempotency_key, lambda it: len(it.inserted) == len(parts)
-        )
-
     async def _release_unstarted(self, tasks: list[Task]) -> None:
         """Release the tasks that a claim got after its caller was cancelled."""
         await self.modify(changes=[task.unclaim() for task in tasks])
+
+
+def calls_of(client: AsyncClient) -> Calls:
+    """Return what sends the documents of a client, for requests that its methods cannot express."""
+    return client._calls  # noqa: SLF001 - the accessor
+
+
+async def send_action(
+    client: AsyncClient, request: job_api.CancelRequest | job_api.RequeueRequest
+) -> job_api.ActionReply:
+    """Send one request to cancel or requeue, with any of its fields. With a filter, the reply is one page."""
+    verb = "cancel" if isinstance(request, job_api.CancelRequest) else "requeue"
+    request = replace(request, claimant=client.claimant)
+    return await calls_of(client).change(
+        verb, request, job_api.ActionReply, request.idempotency_key
+    )
+
+
+async def send_modification(
+    client: AsyncClient,
+    request: documents.ModifyRequest,
+    idempotency_key: str = "",
+    known: Sequence[Task | None] = (),
+) -> Modified:
+    """Like :meth:`AsyncClient.modify`, but send a prepared request.
+
+    ``known`` has the old task for each change, so that the returned tasks keep their values and errors.
+    """
+
+    def matches_request(reply: Modified) -> bool:
+        return _reply_matches(reply, request)
+
+    if request.dry_run:
+        modified = await calls_of(client).reply("modify", request, Modified)
+        if not matches_request(modified):
+            raise ProtocolError("the response does not match the modification")
+    else:
+        modified = await calls_of(client).change(
+            "modify", request, Modified, idempotency_key, matches_request
+        )
+    return complete_reply(modified, request, known or [None] * len(request.changes))
+
+
+def send_inserts(
+    client: AsyncClient, inserts: Sequence[Insert], idempotency_key: str = ""
+) -> Coroutine[Any, Any, Receipts]:
+    """Insert tasks, and decode only their ids from the response."""
+    calls = calls_of(client)
+    parts = [insert_document(insert, calls.max_value_bytes) for insert in inserts]
+    request = documents.ModifyRequest(claimant=client.claimant, inserts=parts)
+    return calls.change(
+        "modify", request, Receipts, idempotency_key, lambda it: len(it.inserted) == len(parts)
+    )
 
 
 def _reply_matches(modified: Modified, request: documents.ModifyRequest) -> bool:

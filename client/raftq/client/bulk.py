@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Raw
 
 from raftq.client.async_client import FIRST, ErrorFilter, modify_skipping_conflicts
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, bridge_of
 from raftq.model.tasks import Task, has_lease
 
 _ANY_ERROR: Final = ErrorFilter()
@@ -52,7 +52,7 @@ def delete_unclaimed(
     deleted = 0
     for tasks in unclaimed(client, queue, errors):
         deletes = [task.delete(force=force) for task in tasks[: limit - deleted]]
-        deleted += client._run(partial(modify_skipping_conflicts, deletes=deletes))
+        deleted += bridge_of(client).run(partial(modify_skipping_conflicts, deletes=deletes))
         if deleted >= limit:
             break
     return deleted
@@ -67,7 +67,7 @@ def move_unclaimed(client: Client, queue: str, to: str, *, force: bool = False) 
         changes = [
             task.change(queue=to, err="", force=force) for task in tasks if task.created <= began_at
         ]
-        moved += client._run(partial(modify_skipping_conflicts, changes=changes))
+        moved += bridge_of(client).run(partial(modify_skipping_conflicts, changes=changes))
     return moved
 
 

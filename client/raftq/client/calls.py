@@ -89,6 +89,7 @@ class Calls:
         timeout_s: how long one call may take with all its retries, not counting the time that it waits for a task.
         release_tasks: releases tasks that were claimed for a caller that no longer waits.
         clock: measures waits for tasks.
+        max_value_bytes: the largest value that the client may put into a document.
     """
 
     def __init__(
@@ -97,7 +98,9 @@ class Calls:
         timeout_s: float,
         release_tasks: Callable[[list[Task]], Awaitable[object]],
         clock: Clock,
+        max_value_bytes: int,
     ) -> None:
+        self.max_value_bytes = max_value_bytes
         self._transport = transport
         self._timeout_s = timeout_s
         self._release_tasks = release_tasks

@@ -16,7 +16,7 @@ from concurrent.futures import CancelledError, Future
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
-from raftq.client.async_client import TIMEOUT_S, AsyncClient
+from raftq.client.async_client import TIMEOUT_S, AsyncClient, calls_of
 from raftq.client.calls import refuse_workflow_body
 from raftq.client.loop_clients import LoopClients
 from raftq.errors import MisuseError
@@ -34,7 +34,7 @@ R = TypeVar("R")
 
 CLOSE_S: Final = 5.0  # how long close() waits for the connections and the background thread
 
-_clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
+_bridges: "weakref.WeakSet[Bridge]" = weakref.WeakSet()
 # Keeps the parent's objects alive after a fork. Using or freeing them in the child would disturb the parent's
 # connections.
 _inherited: list[object] = []
@@ -47,9 +47,122 @@ def _blocking(
 
     @wraps(method)
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._call(lambda client: method(client, *args, **kwargs))
+        return bridge_of(self).call(lambda client: method(client, *args, **kwargs))
 
     return call
+
+
+class Bridge:
+    """Runs coroutines that use an async client for synchronous callers. Each :class:`Client` has one.
+
+    Args:
+        open_async: returns a new async client with the arguments of the ``Client``.
+        destination: the nodes and credentials. Clients with an equal one can send each other's calls.
+        needs_loop: no call may start in the caller's thread.
+        is_text: the client speaks the text protocol, which :meth:`acall` can use in the caller's loop.
+    """
+
+    def __init__(
+        self,
+        open_async: Callable[[], AsyncClient],
+        destination: object,
+        *,
+        needs_loop: bool,
+        is_text: bool,
+    ) -> None:
+        self.open_async = open_async
+        self.destination = destination
+        self.client = open_async()
+        self._needs_loop = needs_loop
+        self._is_text = is_text
+        self._lock = threading.Lock()
+        self._loop_thread: _LoopThread | None = None
+        self._loop_clients = LoopClients(open_async)
+        self._is_closed = False
+        _bridges.add(self)
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            loop_thread, self._loop_thread = self._loop_thread, None
+        self._loop_clients.close()
+        if loop_thread is not None:
+            loop_thread.stop()
+
+    def run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Run ``start(async_client)`` in the client's background thread, and return its result.
+
+        The coroutine can make several calls concurrently. If the waiting thread is
+        interrupted, the coroutine is cancelled.
+        """
+        refuse_workflow_body()
+        return self._run_in_loop(start(self.client))
+
+    def call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`run`, but start in the caller's thread. Only for a coroutine that makes one call at a time.
+
+        When the coroutine needs the event loop, for example to retry a call, it moves to the background thread.
+        """
+        coroutine = start(self.client)
+        # If the caller has a running loop, ``event_loop.enter_loop`` would take it for the client's and not yield.
+        if self._needs_loop or running_loop() is not None:
+            return self._run_in_loop(coroutine)
+        try:
+            coroutine.send(None)  # runs until the coroutine ends or ``enter_loop`` yields
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+        return self._run_in_loop(coroutine)
+
+    def _run_in_loop(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        future = self._submit(coroutine)
+        try:
+            return future.result()
+        except CancelledError:
+            raise MisuseError("the client was closed during the call") from None
+        except BaseException:
+            future.cancel()
+            raise
+
+    async def arun(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`run`, but await the result, so that your own event loop is not blocked."""
+        refuse_workflow_body()  # whose loop could not get the error from another thread
+        return await asyncio.wrap_future(self._submit(start(self.client)))
+
+    async def acall(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`arun`, but with the client of the caller's loop. Not for a retry after ``OutcomeUnknown``."""
+        is_possible = self._is_text and not self._is_closed
+        client = await self._loop_clients.get(self.client.claimant) if is_possible else None
+        if client is None:
+            return await self.arun(start)
+        try:
+            return await start(client)
+        finally:
+            calls_of(self.client).note_index(client.last_index)
+
+    def _submit(self, coroutine: Coroutine[Any, Any, R]) -> "Future[R]":
+        """Schedule the coroutine in the background thread, which starts with the first call."""
+        # Hold the lock until the call is submitted to the loop, so that a concurrent close() cannot miss it.
+        with self._lock:
+            if self._is_closed:
+                closed = MisuseError("the client is closed")
+                # Let the coroutine choose the error. If it has already sent a change, it may raise OutcomeUnknown.
+                with contextlib.suppress(StopIteration):
+                    coroutine.throw(closed)
+                raise closed  # the coroutine has caught the error
+            if self._loop_thread is None:
+                self._loop_thread = _LoopThread(self.client)
+                # Do not stop at interpreter exit, because exit hooks and logging handlers may still make calls.
+                weakref.finalize(self, self._loop_thread.stop).atexit = False
+            return asyncio.run_coroutine_threadsafe(coroutine, self._loop_thread.loop)
+
+    def after_fork_in_child(self) -> None:
+        """Start over with a new async client, without touching the parent's thread and connections."""
+        _inherited.append((self.client, self._loop_thread, self._loop_clients, self._lock))
+        self._loop_clients = LoopClients(self.open_async)
+        self._lock = threading.Lock()
+        self._loop_thread = None
+        self.client = self.open_async()
 
 
 class Client:
@@ -85,19 +198,12 @@ class Client:
                 clock=clock,
             )
 
-        self._open_async: Callable[[], AsyncClient] = open_async
-        """Return a new async client with the same arguments, for use in your own event loop."""
-        self._destination: Final[object] = transport or target
-        """The nodes and credentials. Clients with an equal ``destination`` can send each other's calls."""
-        self._needs_loop = transport is not None  # a custom transport may need an event loop
-        self._client = open_async()
-        self._lock = threading.Lock()
-        self._loop_thread: _LoopThread | None = None
-        self._loop_clients = LoopClients(open_async)
         # aiohttp would time out while the caller blocks its loop.
-        self._is_text = target is not None and target[0][0].scheme.startswith("raftq")
-        self._is_closed = False
-        _clients.add(self)
+        is_text = target is not None and target[0][0].scheme.startswith("raftq")
+        # A custom transport may need an event loop.
+        self._bridge = Bridge(
+            open_async, transport or target, needs_loop=transport is not None, is_text=is_text
+        )
 
     def __enter__(self) -> Self:
         return self
@@ -108,21 +214,21 @@ class Client:
     @property
     def claimant(self) -> str:
         """The name under which this client claims tasks."""
-        return self._client.claimant
+        return self._bridge.client.claimant
 
     @property
     def clock(self) -> Clock:
         """The clock passed to the constructor, or the system clock."""
-        return self._client.clock
+        return self._bridge.client.clock
 
     @property
     def last_index(self) -> int:
         """The highest log index in any response to this client, or 0 if no response had one."""
-        return self._client.last_index
+        return self._bridge.client.last_index
 
     def new_key(self) -> str:
         """Return a new idempotency key, for a call that you may have to retry."""
-        return self._client.new_key()
+        return self._bridge.client.new_key()
 
     def close(self) -> None:
         """Close the connections and end the thread. Idempotent.
@@ -130,91 +236,10 @@ class Client:
         Calls that wait for the cluster fail. A call whose request was already sent may still get its response. With
         gevent, a coroutine in the background thread that waits for something else is not cancelled.
         """
-        with self._lock:
-            self._is_closed = True
-            loop_thread, self._loop_thread = self._loop_thread, None
-        self._loop_clients.close()
-        if loop_thread is not None:
-            loop_thread.stop()
-
-    def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Run ``start(async_client)`` in the client's background thread, and return its result.
-
-        The coroutine can make several calls concurrently. If the waiting thread is
-        interrupted, the coroutine is cancelled.
-        """
-        refuse_workflow_body()
-        return self._run_in_loop(start(self._client))
-
-    def _call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`_run`, but start in the caller's thread. Only for a coroutine that makes one call at a time.
-
-        When the coroutine needs the event loop, for example to retry a call, it moves to the background thread.
-        """
-        coroutine = start(self._client)
-        # If the caller has a running loop, ``event_loop.enter_loop`` would take it for the client's and not yield.
-        if self._needs_loop or running_loop() is not None:
-            return self._run_in_loop(coroutine)
-        try:
-            coroutine.send(None)  # runs until the coroutine ends or ``enter_loop`` yields
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
-        return self._run_in_loop(coroutine)
-
-    def _run_in_loop(self, coroutine: Coroutine[Any, Any, R]) -> R:
-        future = self._submit(coroutine)
-        try:
-            return future.result()
-        except CancelledError:
-            raise MisuseError("the client was closed during the call") from None
-        except BaseException:
-            future.cancel()
-            raise
-
-    async def _arun(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`_run`, but await the result, so that your own event loop is not blocked."""
-        refuse_workflow_body()  # whose loop could not get the error from another thread
-        return await asyncio.wrap_future(self._submit(start(self._client)))
-
-    async def _acall(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`_arun`, but with the client of the caller's loop. Not for a retry after ``OutcomeUnknown``."""
-        is_possible = self._is_text and not self._is_closed
-        client = await self._loop_clients.get(self._client.claimant) if is_possible else None
-        if client is None:
-            return await self._arun(start)
-        try:
-            return await start(client)
-        finally:
-            self._client._calls.note_index(client.last_index)
-
-    def _submit(self, coroutine: Coroutine[Any, Any, R]) -> "Future[R]":
-        """Schedule the coroutine in the background thread, which starts with the first call."""
-        # Hold the lock until the call is submitted to the loop, so that a concurrent close() cannot miss it.
-        with self._lock:
-            if self._is_closed:
-                closed = MisuseError("the client is closed")
-                # Let the coroutine choose the error. If it has already sent a change, it may raise OutcomeUnknown.
-                with contextlib.suppress(StopIteration):
-                    coroutine.throw(closed)
-                raise closed  # the coroutine has caught the error
-            if self._loop_thread is None:
-                self._loop_thread = _LoopThread(self._client)
-                # Do not stop at interpreter exit, because exit hooks and logging handlers may still make calls.
-                weakref.finalize(self, self._loop_thread.stop).atexit = False
-            return asyncio.run_coroutine_threadsafe(coroutine, self._loop_thread.loop)
-
-    def _after_fork_in_child(self) -> None:
-        """Start over with a new async client, without touching the parent's thread and connections."""
-        _inherited.append((self._client, self._loop_thread, self._loop_clients, self._lock))
-        self._loop_clients = LoopClients(self._open_async)
-        self._lock = threading.Lock()
-        self._loop_thread = None
-        self._client = self._open_async()
+        self._bridge.close()
 
     claim = _blocking(AsyncClient.claim)
     modify = _blocking(AsyncClient.modify)
-    _send_modification = _blocking(AsyncClient._send_modification)
     renew = _blocking(AsyncClient.renew)
     queues = _blocking(AsyncClient.queues)
     tasks = _blocking(AsyncClient.tasks)
@@ -264,10 +289,14 @@ class Client:
     job_counts = _blocking(AsyncClient.job_counts)
     cancel = _blocking(AsyncClient.cancel)
     requeue = _blocking(AsyncClient.requeue)
-    _send_action = _blocking(AsyncClient._send_action)
     move = _blocking(AsyncClient.move)
     peek = _blocking(AsyncClient.peek)
     wait_empty = _blocking(AsyncClient.wait_empty)
+
+
+def bridge_of(client: Client) -> Bridge:
+    """Return what runs the calls of a client, for code that makes several of them in one coroutine."""
+    return client._bridge  # noqa: SLF001 - the accessor
 
 
 class _GreenletLoop(asyncio.SelectorEventLoop):
@@ -362,8 +391,8 @@ def _are_threads_greenlets() -> bool:
 
 
 def _after_fork_in_child() -> None:
-    for client in list(_clients):
-        client._after_fork_in_child()
+    for bridge in list(_bridges):
+        bridge.after_fork_in_child()
 
 
 register_at_fork(after_in_child=_after_fork_in_child)

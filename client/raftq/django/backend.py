@@ -32,7 +32,9 @@ from django.utils.module_loading import autodiscover_modules
 from raftq.app import App
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import JobFunction, current_job
-from raftq.jobs.definition import inline_runner
+from raftq.jobs.definition import active_run, inline_runner, spec_of
+from raftq.jobs.functions import enqueue_prepared, prepare
+from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.wire.job_header import read_header
 from raftq.wire.jobs import FUNCTION_HEADER
@@ -185,12 +187,12 @@ class RaftqBackend(BaseTaskBackend):
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
         function, job_args = self._prepare(task, args, kwargs)
-        job, insert = function._prepare(job_args, {})
+        job, insert = prepare(function, job_args, {})
         insert = replace(insert, headers={FUNCTION_HEADER: task.module_path})
-        result = self._build_result(job._known_id, job_args)
+        result = self._build_result(ref_of(job).id, job_args)
 
         def send() -> None:
-            function._enqueue_prepared(job, insert)  # not for users
+            enqueue_prepared(job, insert)
             task_enqueued.send_robust(type(self), task_result=result)
 
         if self.options.get("enqueue_on_commit", True):
@@ -256,7 +258,9 @@ class RaftqBackend(BaseTaskBackend):
         runs = list(header.runs)
         if state == "running" and not runs:  # the worker has not written the run yet
             runs = [(stored_job.modified, stored_job.claimant)]
-        positional, _keyword_only = function._arguments.decode(stored_job.value, decode_custom)
+        positional, _keyword_only = spec_of(function).arguments.decode(
+            stored_job.value, decode_custom
+        )
         reference, args, kwargs = positional  # the parameters of ``_run``
         return self._build_result(
             stored_job.id,
@@ -305,7 +309,9 @@ class RaftqBackend(BaseTaskBackend):
         runs = [*read_header(current.task.value).runs, (self.app.client.clock.time_ms(), worker)]
         if len(runs) > MAX_RUNS:
             del runs[1]  # the first run stays, because it gives ``started_at``
-        current._store(RUNS, runs)
+        run = active_run.get()
+        assert run is not None
+        run.state().store(RUNS, runs)
         result = self._build_result(
             current.id, job_args, runs=runs, status=TaskResultStatus.RUNNING
         )

@@ -14,16 +14,50 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar, Token
 from typing import Any, Final
 
-from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.async_client import AsyncClient, send_inserts
+from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.definition import JobApp, inline_runner
 from raftq.jobs.enqueue import PendingJobs, PreparedJob
-from raftq.jobs.handles import Job
+from raftq.jobs.handles import Job, ref_of
 from raftq.model.tasks import Insert
 
 MAX_JOBS: Final = 1_000  # per request
+
+
+class OpenBatch:
+    """The jobs that a ``with`` block has collected so far. ``outer`` is the batch whose block contains this one."""
+
+    def __init__(self, app: JobApp, outer: "OpenBatch | None") -> None:
+        self._app = app
+        self._outer = outer
+        self._pending: PendingJobs | None = PendingJobs()  # None after the block
+        self._lock = threading.Lock()  # for _pending, because several threads can add jobs
+
+    def add(self, job: Job[Any], insert: Insert) -> bool:
+        """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
+
+        That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
+        """
+        app = job.function.app
+        if (
+            app is not self._app
+            and bridge_of(app.client).destination != bridge_of(self._app.client).destination
+        ):
+            return self._outer is not None and self._outer.add(job, insert)
+        with self._lock:
+            if self._pending is None:
+                return False
+            self._pending.add(job, insert)
+            ref_of(job).is_in_batch = True
+            return True
+
+    def close(self) -> list[PreparedJob]:
+        """Take no more jobs, and return the collected ones."""
+        with self._lock:
+            pending, self._pending = self._pending, None
+        return [] if pending is None else pending.prepared()
 
 
 class Batch:
@@ -35,30 +69,11 @@ class Batch:
 
     def __init__(self, app: JobApp) -> None:
         self._app = app
-        self._pending: PendingJobs | None = None  # None outside the ``with`` block
-        self._lock = threading.Lock()  # for _pending, because several threads can add jobs
-        self._outer: Batch | None = None  # the batch whose block contains this one
-        self._token: Token[Batch | None] | None = None
+        self._token: Token[OpenBatch | None] | None = None
 
     def __enter__(self) -> None:
-        self._pending = PendingJobs()
-        self._outer = current_batch.get()
-        self._token = current_batch.set(self)
-
-    def _add(self, job: Job[Any], insert: Insert) -> bool:
-        """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
-
-        That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
-        """
-        app = job.function.app
-        if app is not self._app and app.client._destination != self._app.client._destination:
-            return self._outer is not None and self._outer._add(job, insert)
-        with self._lock:
-            if self._pending is None:
-                return False
-            self._pending.add(job, insert)
-            job._is_in_batch = True
-            return True
+        self._open = OpenBatch(self._app, current_batch.get())
+        self._token = current_batch.set(self._open)
 
     def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
         prepared = self._close(exc)
@@ -81,18 +96,16 @@ class Batch:
         """Close the batch, and return the jobs to enqueue: none if the block has raised ``error``."""
         assert self._token is not None
         current_batch.reset(self._token)
-        with self._lock:
-            pending, self._pending = self._pending, None
-        if pending is None or error is not None:
+        prepared = self._open.close()
+        if error is not None:
             return []  # ``is_in_batch`` stays set, so that the handles can say why their jobs are missing
-        prepared = pending.prepared()
         for job, _ in prepared:
-            for handle in (job, *job._repeats):
-                handle._is_in_batch = False
+            for ref in (ref_of(job), *ref_of(job).repeats):
+                ref.is_in_batch = False
         return prepared
 
 
-current_batch: Final = ContextVar[Batch | None]("raftq_batch", default=None)
+current_batch: Final = ContextVar[OpenBatch | None]("raftq_batch", default=None)
 """The batch of the innermost open ``with`` block."""
 
 
@@ -161,11 +174,11 @@ class _Unsent:
             PartialEnqueueError: a request has failed, and some jobs of the batch are enqueued or may be.
             RaftqError: no job is enqueued. After ``OutcomeUnknown``, either all jobs are enqueued or none.
         """
-        self._client()._run(self._send)
+        bridge_of(self._client()).run(self._send)
 
     async def asend(self) -> None:
         """The same as :meth:`send`, for ``async`` programs."""
-        await self._client()._arun(self._send)
+        await bridge_of(self._client()).arun(self._send)
 
     async def _send(self, client: AsyncClient) -> None:
         try:
@@ -192,7 +205,9 @@ class _Unsent:
         if not self._idempotency_key:  # a retry must be the same request
             await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
         try:
-            modified = await client._enqueue(enqueue.inserts_of(prepared), self._idempotency_key)
+            modified = await send_inserts(
+                client, enqueue.inserts_of(prepared), self._idempotency_key
+            )
         except OutcomeUnknown as error:
             self._idempotency_key = error.idempotency_key
             raise

@@ -8,8 +8,8 @@ import msgspec
 from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
-from raftq.jobs.definition import active_run
-from raftq.jobs.functions import JobFunction
+from raftq.jobs.definition import active_run, app_state, options_of
+from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.progress import read_only
@@ -87,8 +87,8 @@ class CurrentJob(MigrationHints):
             raise ValueError(
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        self._store(job_state.PROGRESS, encoded)
-        self._state.context._has_progressed = True
+        self._state.store(job_state.PROGRESS, encoded)
+        self._state.channel.has_progressed = True
 
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the job's output, which ``job.stream()`` reads. Any thread can call this; it never blocks.
@@ -145,28 +145,18 @@ class CurrentJob(MigrationHints):
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
             Reject: the follow-ups and other changes at the end of this job exceed 999 items or 3 MiB.
         """
-        if function._has_option("connection"):
+        if "connection" in options_of(function):
             raise MisuseError(
                 "a follow-up cannot have connection=: it is part of this job's commit"
             )
-        job, insert = function._prepare(args, kwargs)
-        with function.app._around_enqueue(job, insert):
+        job, insert = prepare(function, args, kwargs)
+        with app_state(function.app).around_enqueue(job, insert):
             self._state.add_follow_up(job, insert)
         return job
 
     def modify_on_success(self, modification: Modification) -> None:
         """Change tasks or docs atomically when this job succeeds. Raises ``Reject`` like :meth:`then`."""
         self._state.add_modification(modification)
-
-    # --- for adapters ---------------------------------------------------------------------------
-
-    def _store(self, name: str, value: object) -> None:
-        """Store a field in the job's header, where the next run finds it. For adapters.
-
-        Let the field grow by less than 100 bytes, because the progress may take 300 of the 400 bytes by which
-        ``Context.change_value`` can grow a value on a full node.
-        """
-        self._state.store(name, value)
 
 
 def current_job() -> CurrentJob:

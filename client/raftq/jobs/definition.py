@@ -1,19 +1,26 @@
-"""The interfaces through which the lower modules of this package use the upper ones, without importing them.
+"""What the modules of this package share about an app and its functions, and what they hide from users.
 
-``JobFunction`` implements :class:`JobDefinition`, ``App`` implements :class:`JobApp`, and ``Run`` implements
-:class:`ActiveRun`. ``raftq.testing`` attaches an :class:`InMemory` to an app.
+An ``App`` has an :class:`AppState`, and a ``JobFunction`` has a :class:`JobSpec`. The protocols let the lower modules use
+the upper ones without importing them: ``JobFunction`` implements :class:`JobDefinition`, ``App`` implements
+:class:`JobApp`, and ``Run`` implements :class:`ActiveRun`. ``raftq.testing`` attaches an :class:`InMemory` to an app.
 """
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypedDict
 
 from raftq.client.sync_client import Client
 from raftq.jobs.config import JobConfig
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Insert, Task
+
+AroundEnqueue: TypeAlias = Callable[[Any, Insert], AbstractContextManager[None]]
+"""A tracing hook. It gets a job and its insert, and returns a context manager that wraps the enqueue."""
+
+_NO_SPAN: Final = nullcontext()
 
 
 class InlineRunner(Protocol):
@@ -38,18 +45,87 @@ class InMemory:
     inline_runner: InlineRunner | None = None
 
 
+class AppState:
+    """The client of an app, and the hooks that run around its jobs."""
+
+    def __init__(self, nodes: str | Sequence[str] | Client | None, timeout_s: float) -> None:
+        self.nodes = nodes
+        """The ``url`` argument of the app. None means ``RAFTQ_URL``, or a node on this machine."""
+        self.middlewares: list[Callable[[Any], Any]] = []
+        self.around_enqueue: AroundEnqueue = lambda _job, _insert: _NO_SPAN
+        self.in_memory: InMemory | None = None
+        """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
+        self._timeout_s = timeout_s
+        self._lock = threading.RLock()  # so that only one thread creates the client
+        self._client = nodes if isinstance(nodes, Client) else None
+
+    @property
+    def client(self) -> Client:
+        if (in_memory := self.in_memory) is not None:
+            return in_memory.client
+        with self._lock:
+            if self._client is None:
+                assert not isinstance(self.nodes, Client)
+                self._client = Client(self.nodes, timeout=self._timeout_s)
+            return self._client
+
+    @client.setter
+    def client(self, client: Client) -> None:
+        self._client = client
+
+    def adopt_client(self, client: Client) -> None:
+        """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
+        with self._lock:
+            if self._client is None and self.nodes is None and self.in_memory is None:
+                self._client = client
+
+
 class JobApp(Protocol):
     """What jobs use of their app."""
 
     path: str
-    _in_memory: InMemory | None
-    _around_enqueue: Callable[[Any, Insert], AbstractContextManager[None]]
+    _state: AppState
 
     @property
     def client(self) -> Client: ...
 
     @property
     def functions(self) -> Mapping[str, "JobDefinition"]: ...
+
+
+def app_state(app: JobApp) -> AppState:
+    """Return the internal state of an app."""
+    return app._state  # noqa: SLF001 - the accessor
+
+
+class CallOptions(TypedDict, total=False):
+    """The arguments of ``JobFunction.options``, converted. An option that is not set is missing."""
+
+    key: str
+    rerun: bool
+    delay_s: float
+    at_ms: int  # since the epoch
+    after: list[Any]  # of ``Job``
+    after_any_end: bool
+    priority: int
+    group: str
+    keep_ms: int
+    expires_ms: int
+    connection: Any
+
+
+class JobSpec:
+    """What the decorator has declared about a function. The copies that ``options`` returns share it."""
+
+    is_workflow: ClassVar[bool] = False
+
+    def __init__(self, config: JobConfig, arguments: Arguments) -> None:
+        self.config = config
+        self.arguments = arguments
+
+    def final_insert(self, insert: Insert) -> Insert:
+        """Return the insert for a call. A workflow adds its own rules here."""
+        return insert
 
 
 class JobDefinition(Protocol):
@@ -60,11 +136,23 @@ class JobDefinition(Protocol):
     name: str
     queue: str
     dead_letter_queue: str
-    _config: JobConfig
-    _arguments: Arguments
-    _is_workflow: ClassVar[bool]
+    _spec: JobSpec
+    _options: CallOptions
 
-    def _keep_ms(self) -> int | None: ...
+
+def spec_of(function: JobDefinition) -> JobSpec:
+    """Return the configuration and the argument codec of a function."""
+    return function._spec  # noqa: SLF001 - the accessor
+
+
+def options_of(function: JobDefinition) -> CallOptions:
+    """Return what ``options`` has set on this copy of a function."""
+    return function._options  # noqa: SLF001 - the accessor
+
+
+def kept_for_ms(function: JobDefinition) -> int | None:
+    """Return how long a job with the function's options is kept when it has finished; None if it is deleted at once."""
+    return options_of(function).get("keep_ms", spec_of(function).config.keep_ms)
 
 
 class RunningJob(Protocol):
@@ -76,6 +164,8 @@ class RunningJob(Protocol):
     enqueued: set[str]
 
     def add_follow_up(self, job: Any, insert: Insert) -> None: ...
+
+    def store(self, name: str, value: object) -> None: ...
 
 
 class ActiveRun(Protocol):
@@ -91,4 +181,5 @@ active_run: Final = ContextVar[ActiveRun | None]("raftq_active_run", default=Non
 
 def inline_runner(app: JobApp) -> InlineRunner | None:
     """Return the runner of an app within ``app.inline()``, and otherwise None."""
-    return None if app._in_memory is None else app._in_memory.inline_runner
+    in_memory = app_state(app).in_memory
+    return None if in_memory is None else in_memory.inline_runner

@@ -6,10 +6,11 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import bridge_of
 from raftq.errors import JobNotFound
 from raftq.jobs import job_state
-from raftq.jobs.definition import JobApp, JobDefinition
-from raftq.jobs.handles import KEEP_HINT, Job
+from raftq.jobs.definition import JobApp, JobDefinition, kept_for_ms, spec_of
+from raftq.jobs.handles import KEEP_HINT, Job, ref_of
 from raftq.jobs.job_state import JOB
 from raftq.jobs.serialization.arguments import read_result
 from raftq.model.tasks import Task
@@ -52,9 +53,9 @@ def reference(job: Job[Any]) -> dict[str, str]:
         JobNotFound: the job's result is not kept.
     """
     # An ``EndedJob`` was found in the done queue, so it is kept, whatever its function says.
-    if job.function._keep_ms() is None and not isinstance(job, EndedJob):
+    if kept_for_ms(job.function) is None and not isinstance(job, EndedJob):
         raise JobNotFound(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
-    return {JOB: job._known_id, QUEUE: job.function.queue}
+    return {JOB: ref_of(job).id, QUEUE: job.function.queue}
 
 
 def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Headers) -> Job[Any]:
@@ -64,15 +65,17 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
     header = decode_header(ended[document[JOB]])
-    if owner is not None and owner._config.is_external:  # no deploy would repair its wrong result
+    if (
+        owner is not None and spec_of(owner).config.is_external
+    ):  # no deploy would repair its wrong result
         try:
-            owner._arguments.decode_result(header.result, header.result_zones)
+            spec_of(owner).arguments.decode_result(header.result, header.result_zones)
         except TypeError as error:
             raise Reject(f"the job {document[JOB]} has a wrong {error}; requeue it first") from None
     if owner is None:  # the job belongs to another app
         # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
         # ``type``, because importing ``JobFunction`` would be a cycle.
-        config = replace(function._config, keep_ms=None, schedule=None, is_external=True)
+        config = replace(spec_of(function).config, keep_ms=None, schedule=None, is_external=True)
         function_class: Any = type(function)
         owner = function_class(function.app, function.function, queue, config)
     (result_type,) = get_args(type_) or (Any,)
@@ -93,12 +96,12 @@ def ended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
         Reject: one of them was cancelled, or is gone.
         Snooze: one of them has not ended, or is in its dead-letter queue and may yet be requeued.
     """
-    return app.client._run(partial(_read_headers, ids))
+    return bridge_of(app.client).run(partial(_read_headers, ids))
 
 
 async def aended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
     """The same as :func:`ended_jobs`, for ``async def`` jobs."""
-    return await app.client._arun(partial(_read_headers, ids))
+    return await bridge_of(app.client).arun(partial(_read_headers, ids))
 
 
 async def _read_headers(ids: Sequence[str], client: AsyncClient) -> Headers:

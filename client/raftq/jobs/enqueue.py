@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeAlias
 
-from raftq.client.async_client import AsyncClient
+from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.errors import DependencyError
 from raftq.jobs import job_state
-from raftq.jobs.handles import Job
+from raftq.jobs.handles import Job, JobRef, ref_of
 from raftq.jobs.job_state import JOB
 from raftq.model.tasks import Insert, Receipt, Task
 from raftq.wire.documents import KeyRule
@@ -37,23 +37,24 @@ class PendingJobs:
             ValueError: a rerun waits for the job that it replaces, directly or indirectly.
         """
         first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job
+        ref, first_ref = ref_of(job), ref_of(first)
         if first is job:
-            self._by_id[job._known_id] = job, insert
+            self._by_id[ref.id] = job, insert
             return
         if job.is_rerun:
-            if self._by_id.keys() & job._dependencies.keys():
-                self._move_behind_dependencies(first, job)
-            first._dependencies = job._dependencies
-            self._by_id[first._known_id] = first, replace(insert, id=first._known_id)
-        job._known_id, job.is_new = first._known_id, job.is_rerun
-        first._repeats.append(job)
+            if self._by_id.keys() & ref.dependencies.keys():
+                self._move_behind_dependencies(first_ref, ref)
+            first_ref.dependencies = ref.dependencies
+            self._by_id[first_ref.id] = first, replace(insert, id=first_ref.id)
+        ref.id, job.is_new = first_ref.id, job.is_rerun
+        first_ref.repeats.append(ref)
 
-    def _move_behind_dependencies(self, replaced: Job[Any], rerun: Job[Any]) -> None:
-        moved = {replaced._known_id: None}  # an ordered set, with all its dependents
+    def _move_behind_dependencies(self, replaced: JobRef, rerun: JobRef) -> None:
+        moved = {replaced.id: None}  # an ordered set, with all its dependents
         for id_, (job, _) in self._by_id.items():
-            if moved.keys() & job._dependencies.keys():
+            if moved.keys() & ref_of(job).dependencies.keys():
                 moved[id_] = None
-        if moved.keys() & rerun._dependencies.keys():
+        if moved.keys() & rerun.dependencies.keys():
             raise ValueError(f"the rerun of {rerun.key!r} cannot wait for the job that it replaces")
         for id_ in moved:
             self._by_id[id_] = self._by_id.pop(id_)
@@ -62,29 +63,30 @@ class PendingJobs:
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
     """Enqueue a job. If it is a duplicate, its handle becomes that of the existing job."""
     await look_up_dependencies(client, [job])
-    (receipt,) = (await client._enqueue([resolved(job, insert)])).inserted
+    (receipt,) = (await send_inserts(client, [resolved(job, insert)])).inserted
     record_outcome(job, receipt)
 
 
 def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:
     """Update a handle from the response to its insert."""
-    job._known_id, job.is_new = inserted.id, not inserted.duplicate
-    for repeat in job._repeats:
-        repeat._known_id = inserted.id
+    job.is_new, ref = not inserted.duplicate, ref_of(job)
+    for each in (ref, *ref.repeats):
+        each.id = inserted.id
 
 
 async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
     """Find the ids of the jobs' dependencies that were given by key."""
     for job in jobs:
-        for dependency in job._dependencies.values():
-            await dependency._look_up(client, is_latest=True)
+        for dependency in ref_of(job).dependencies.values():
+            await dependency.look_up(client, is_latest=True)
 
 
 def resolved(job: Job[Any], insert: Insert) -> Insert:
     """Return the insert with the current ids of the job's dependencies."""
-    if not job._dependencies:
+    dependencies = ref_of(job).dependencies
+    if not dependencies:
         return insert
-    ids = {old: one._known_id for old, one in job._dependencies.items() if one._known_id != old}
+    ids = {old: one.id for old, one in dependencies.items() if one.id != old}
     if not ids:
         return insert
     header = job_state.header_of_value(insert.value)
@@ -102,7 +104,7 @@ def never_duplicate(insert: Insert) -> Insert:
 
 def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
     """Return the inserts for one request. It is refused if a job that another one depends on is a duplicate."""
-    awaited = {id_ for job, _ in prepared for id_ in job._dependencies}
+    awaited = {id_ for job, _ in prepared for id_ in ref_of(job).dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
     return [never_duplicate(it) if it.key and it.id in awaited else it for it in inserts]
 

@@ -20,19 +20,29 @@ from typing import (
     Generic,
     ParamSpec,
     Self,
-    TypedDict,
     TypeVar,
 )
 
 from raftq.client.calls import refuse_workflow_body
+from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.batch import current_batch
 from raftq.jobs.config import JobConfig, refuse_options
-from raftq.jobs.definition import JobApp, active_run, inline_runner
+from raftq.jobs.definition import (
+    CallOptions,
+    JobApp,
+    JobSpec,
+    active_run,
+    app_state,
+    inline_runner,
+    kept_for_ms,
+    options_of,
+    spec_of,
+)
 from raftq.jobs.dependencies import is_job, reference
 from raftq.jobs.enqueue import send
-from raftq.jobs.handles import Job
+from raftq.jobs.handles import Job, ref_of
 from raftq.jobs.job_state import JOB
 from raftq.jobs.migration_hints import (
     CALL_OPTION_EQUIVALENTS,
@@ -50,6 +60,7 @@ from raftq.wire.job_header import HEADER
 from raftq.wire.names import MAX_GROUP_BYTES, dead_letter_queue
 
 P = ParamSpec("P")
+R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
@@ -62,28 +73,11 @@ is_worker_loading: Final = ContextVar("raftq_is_worker_loading", default=False)
 """True while a worker imports the modules that define its jobs."""
 
 
-class _Options(TypedDict, total=False):
-    """The arguments of :meth:`JobFunction.options`, converted. An option that is not set is missing."""
-
-    key: str
-    rerun: bool
-    delay_s: float
-    at_ms: int  # since the epoch
-    after: list[Job[Any]]
-    after_any_end: bool
-    priority: int
-    group: str
-    keep_ms: int
-    expires_ms: int
-    connection: Any
-
-
 class JobFunction(MigrationHints, Generic[P, R_co]):
     """A function that workers can run as a job. ``enqueue`` takes the same arguments as the function."""
 
     _kind: ClassVar[str] = "a job function"
     _equivalents: ClassVar[Equivalents] = FUNCTION_EQUIVALENTS
-    _is_workflow: ClassVar[bool] = False
     _handle_class: ClassVar[type[Job[Any]]] = Job
     __qualname__: str
     __wrapped__: Callable[..., Any]
@@ -96,10 +90,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self.function = function
         self.queue = queue
         self.dead_letter_queue = dead_letter_queue(queue)
-        self._config = config
-        self._arguments = Arguments(function)
+        self._spec = JobSpec(config, Arguments(function))
         self.name = queue.rpartition("/")[2]
-        self._options: _Options = {}  # set by options(), for the jobs that this copy enqueues
+        self._options: CallOptions = {}  # set by options(), for the jobs that this copy enqueues
 
     def __repr__(self) -> str:
         return f"JobFunction({self.queue!r})"
@@ -160,7 +153,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         after = list(after)  # a generator can be read only once
         if not all(isinstance(job, Job) for job in after):
             raise TypeError(_AFTER_IS_A_LIST)
-        if priority and not (self._config.order == "priority" or self._is_workflow):
+        if priority and not (self._spec.config.order == "priority" or self._spec.is_workflow):
             refuse_options(["priority"], self.queue, 'write @app.job(order="priority")')
         options = {
             "key": key,
@@ -178,25 +171,17 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         set_options: Any = {name: value for name, value in options.items() if value is not None}
         return self._with_options(set_options)
 
-    def _with_options(self, options: _Options) -> Self:
+    def _with_options(self, options: CallOptions) -> Self:
         """Return a copy with these options added. A new ``at`` replaces ``delay`` and ``after``, and vice versa."""
-        copy = object.__new__(type(self))  # without __init__, which reads the type hints
-        vars(copy).update(vars(self))
-        copy._options = self._options | options
+        merged = self._options | options
         if "at_ms" in options:
-            copy._options.pop("delay_s", None)
-            copy._options.pop("after", None)
+            merged.pop("delay_s", None)
+            merged.pop("after", None)
         elif "delay_s" in options or "after" in options:
-            copy._options.pop("at_ms", None)
+            merged.pop("at_ms", None)
+        copy = object.__new__(type(self))  # without __init__, which reads the type hints
+        vars(copy).update(vars(self), _options=merged)
         return copy
-
-    def _has_option(self, name: str) -> bool:
-        """Return whether :meth:`options` has set an option, such as ``key``, on this copy."""
-        return name in self._options
-
-    def _check_has_no_options(self, target: str, advice: str) -> None:
-        """Raise TypeError if :meth:`options` has set any, because ``target`` enqueues nothing."""
-        refuse_options(self._options, target, advice)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """Enqueue a job. When the call returns, a majority of the nodes has the job on disk.
@@ -206,9 +191,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             Unavailable: no node responded within the app's ``timeout``. The job is not enqueued.
             OutcomeUnknown: the job may or may not be enqueued. If it has a ``key``, it is safe to retry.
         """
-        job, insert = self._prepare(args, kwargs)
-        with self.app._around_enqueue(job, insert):
-            sending = self._dispatch(job, insert, is_async=True)
+        job, insert = prepare(self, args, kwargs)
+        with app_state(self.app).around_enqueue(job, insert):
+            sending = _dispatch(job, insert, is_async=True)
             if sending is not None and isawaitable(sending):
                 await sending
         if runner := inline_runner(self.app):
@@ -217,155 +202,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """The same as :meth:`aenqueue`, for programs without an event loop."""
-        return self._enqueue_prepared(*self._prepare(args, kwargs))
-
-    def _enqueue_prepared(self, job: Job[R_co], insert: Insert) -> Job[R_co]:
-        with self.app._around_enqueue(job, insert):
-            sending = self._dispatch(job, insert, is_async=False)
-            if sending is not None and isawaitable(sending):
-                if iscoroutine(sending):
-                    sending.close()
-                raise TypeError(
-                    f"enqueue cannot use an asynchronous connection: await {self.name}.options(…).aenqueue(…)"
-                )
-        if runner := inline_runner(self.app):
-            runner.run_ready()
-        return job
-
-    def _dispatch(self, job: Job[Any], insert: Insert, *, is_async: bool) -> object:
-        """Defer the job, insert it in a transaction, or send it. The result may need to be awaited."""
-        refuse_workflow_body()
-        app = self.app
-        in_transaction = self._options.get("connection") is not None
-        if not in_transaction and _try_defer(job, insert):
-            return None
-        if in_transaction and inline_runner(app) is None:
-            job._is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
-            return self._insert_in_transaction(insert)
-        return (app.client._acall if is_async else app.client._call)(
-            partial(send, job=job, insert=insert)
-        )
-
-    def _insert_in_transaction(self, insert: Insert) -> Any:
-        if insert.after:
-            raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
-        return insert_in_transaction(
-            self._options["connection"],
-            insert.queue,
-            insert.value,
-            id=insert.id,
-            at=insert.at,
-            delay=insert.delay or 0,
-            priority=insert.priority,
-            group=insert.group,
-            expires=insert.expires,
-            keep=insert.keep,
-            headers=insert.headers,
-            key=insert.key,
-            kind=insert.kind,
-        )
-
-    # --- the task of a new job ------------------------------------------------------------------
-
-    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
-        """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
-        if is_worker_loading.get():
-            raise MisuseError(
-                f"each worker that loads this module would enqueue {self.name} again: move the call into a function, or"
-                ' below `if __name__ == "__main__":`'
-            )
-        options = self._options
-        value, parents = self._encode_arguments(args, kwargs)
-        dependencies = parents
-        if parents or "after" in options:
-            dependencies = parents | {job._known_id: job for job in options.get("after", ())}
-            _check_dependency_count(len(dependencies))
-        if parents:
-            value[HEADER] = value.get(HEADER, {}) | {job_state.JOBS: list(parents)}
-        key = stored_key(options["key"]) if "key" in options else ""
-        at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
-        # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
-        if inline_runner(self.app) is not None and not _is_running(self.queue, key):
-            at_ms = delay_s = None
-        job = self._handle_class(self, _new_id(), key=key, is_rerun=bool(options.get("rerun")))
-        job._dependencies = dependencies
-        if job.is_rerun:
-            self._check_rerun()
-        keep_ms, expires_ms = self._keep_ms(), options.get("expires_ms", self._config.expires_ms)
-        insert = Insert(
-            self.queue,
-            value,
-            id=job._known_id,
-            at=at_ms,
-            delay=delay_s,
-            priority=options.get("priority", 0),
-            group=options.get("group", ""),
-            after=list(dependencies) if dependencies else (),
-            after_needs=self._after_needs(has_parents=bool(parents)),
-            key=key,
-            if_key_exists="replace" if job.is_rerun else "replace_failed",
-            kind="workflow" if self._is_workflow else "job",
-            expires=expires_ms / 1_000 if expires_ms else None,
-            keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
-        )
-        return job, insert
-
-    def _after_needs(self, *, has_parents: bool) -> AfterNeeds:
-        if not self._options.get("after_any_end"):
-            return "result" if has_parents else "success"
-        if has_parents:
-            raise ValueError("after_any_end= is not for a job that takes other jobs as arguments")
-        return "end"
-
-    def _encode_arguments(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[dict[str, Any], dict[str, Job[Any]]]:
-        """Return the arguments as the value of a task, and the parents by id: the jobs among the arguments.
-
-        A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
-        decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
-        """
-        if (scalars := self._arguments.encode_scalars(args, kwargs)) is not None:
-            return scalars, {}
-        parents: dict[str, Job[Any]] = {}  # by id
-        hinted: set[str] = set()
-
-        def encode_hook(argument: Any) -> Any:
-            if not isinstance(argument, Job):
-                return encode_custom(argument)
-            parents[argument._known_id] = argument
-            return reference(argument)
-
-        def decode_hook(type_: Any, argument: Any) -> Any:
-            if not is_job(type_):
-                return decode_custom(type_, argument)
-            if not (isinstance(argument, dict) and argument.get(JOB) in parents):
-                raise TypeError("it takes a job, as enqueue returns it")
-            hinted.add(argument[JOB])
-            return parents[argument[JOB]]
-
-        value = self._arguments.encode(args, kwargs, encode_hook, decode_hook)
-        if unhinted := parents.keys() - hinted:
-            raise TypeError(
-                f"{parents[min(unhinted)]} is an argument of {self.name}, whose type hints do not mention a job: write"
-                " raftq.Job[…] there, or pass the result"
-            )
-        return value, parents
-
-    def _check_rerun(self) -> None:
-        """Raise ValueError if ``rerun=True`` conflicts with other options."""
-        if self._options.get("key") is None:
-            raise ValueError("rerun= is for jobs with a key=")
-        if self._config.is_external:
-            raise ValueError("rerun= is for jobs that workers of raftq run")
-        if self._options.get("connection") is not None:
-            raise ValueError("a job with rerun= cannot be part of your own transaction")
-
-    def _keep_ms(self) -> int | None:
-        """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
-        return self._options.get("keep_ms", self._config.keep_ms)
-
-    # --- keys and ids ---------------------------------------------------------------------------
+        return enqueue_prepared(*prepare(self, args, kwargs))
 
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
         """Return a handle for the job with this id, or with this key. Sends no request.
@@ -378,6 +215,190 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if key is not None and id is None:
             return self._handle_class(self, _new_id(), key=stored_key(key), is_by_key=True)
         raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
+
+
+class SyncFunction(JobFunction[P, R_co]):
+    """A job function that is a ``def``."""
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Call the function directly, without enqueuing a job."""
+        refuse_options(self._options, "a direct call", "call enqueue(…)")
+        result: R_co = self.function(*args, **kwargs)
+        return result
+
+
+class AsyncFunction(JobFunction[P, R_co]):
+    """A job function that is an ``async def``."""
+
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Call the function directly. This is an ``async def`` so that frameworks see that they must await it."""
+        refuse_options(self._options, "a direct call", "call enqueue(…)")
+        result: R_co = await self.function(*args, **kwargs)
+        return result
+
+
+def handle_of(
+    function: JobFunction[..., R], id_: str, *, key: str, is_rerun: bool = False
+) -> Job[R]:
+    """Return a handle for a task of a function: a ``Job``, or the subclass for a workflow."""
+    handle_class = function._handle_class  # noqa: SLF001 - the accessor
+    return handle_class(function, id_, key=key, is_rerun=is_rerun)
+
+
+def enqueue_prepared(job: Job[R], insert: Insert) -> Job[R]:
+    """Enqueue what :func:`prepare` has returned, as ``JobFunction.enqueue`` does."""
+    function = job.function
+    with app_state(function.app).around_enqueue(job, insert):
+        sending = _dispatch(job, insert, is_async=False)
+        if sending is not None and isawaitable(sending):
+            if iscoroutine(sending):
+                sending.close()
+            raise TypeError(
+                f"enqueue cannot use an asynchronous connection: await {function.name}.options(…).aenqueue(…)"
+            )
+    if runner := inline_runner(function.app):
+        runner.run_ready()
+    return job
+
+
+def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
+    """Defer the job, insert it in a transaction, or send it. The result may need to be awaited."""
+    refuse_workflow_body()
+    app, connection = job.function.app, options_of(job.function).get("connection")
+    if connection is None and _try_defer(job, insert):
+        return None
+    if connection is not None and inline_runner(app) is None:
+        # Whether it is a duplicate is decided after the commit.
+        ref_of(job).is_by_key = bool(job.key)
+        return _insert_in_transaction(connection, insert)
+    bridge = bridge_of(app.client)
+    return (bridge.acall if is_async else bridge.call)(partial(send, job=job, insert=insert))
+
+
+def _insert_in_transaction(connection: Any, insert: Insert) -> Any:
+    if insert.after:
+        raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
+    return insert_in_transaction(
+        connection,
+        insert.queue,
+        insert.value,
+        id=insert.id,
+        at=insert.at,
+        delay=insert.delay or 0,
+        priority=insert.priority,
+        group=insert.group,
+        expires=insert.expires,
+        keep=insert.keep,
+        headers=insert.headers,
+        key=insert.key,
+        kind=insert.kind,
+    )
+
+
+# --- the task of a new job ----------------------------------------------------------------------
+
+
+def prepare(
+    function: JobFunction[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Job[R], Insert]:
+    """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
+    if is_worker_loading.get():
+        raise MisuseError(
+            f"each worker that loads this module would enqueue {function.name} again: move the call into a function, or"
+            ' below `if __name__ == "__main__":`'
+        )
+    spec, options = spec_of(function), options_of(function)
+    value, parents = _encode_arguments(function, args, kwargs)
+    dependencies = {}
+    if parents or "after" in options:
+        dependencies = {
+            ref.id: ref for ref in map(ref_of, [*parents.values(), *options.get("after", ())])
+        }
+        _check_dependency_count(len(dependencies))
+    if parents:
+        value[HEADER] = value.get(HEADER, {}) | {job_state.JOBS: list(parents)}
+    key = stored_key(options["key"]) if "key" in options else ""
+    at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
+    # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
+    if inline_runner(function.app) is not None and not _is_running(function.queue, key):
+        at_ms = delay_s = None
+    job = handle_of(function, _new_id(), key=key, is_rerun=bool(options.get("rerun")))
+    ref = ref_of(job)
+    ref.dependencies = dependencies
+    if job.is_rerun:
+        _check_rerun(options, spec.config)
+    keep_ms, expires_ms = kept_for_ms(function), options.get("expires_ms", spec.config.expires_ms)
+    insert = Insert(
+        function.queue,
+        value,
+        id=ref.id,
+        at=at_ms,
+        delay=delay_s,
+        priority=options.get("priority", 0),
+        group=options.get("group", ""),
+        after=list(dependencies) if dependencies else (),
+        after_needs=_after_needs(options, has_parents=bool(parents)),
+        key=key,
+        if_key_exists="replace" if job.is_rerun else "replace_failed",
+        kind="workflow" if spec.is_workflow else "job",
+        expires=expires_ms / 1_000 if expires_ms else None,
+        keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
+    )
+    return job, spec.final_insert(insert)
+
+
+def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds:
+    if not options.get("after_any_end"):
+        return "result" if has_parents else "success"
+    if has_parents:
+        raise ValueError("after_any_end= is not for a job that takes other jobs as arguments")
+    return "end"
+
+
+def _encode_arguments(
+    function: JobFunction[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[dict[str, Any], dict[str, Job[Any]]]:
+    """Return the arguments as the value of a task, and the parents by id: the jobs among the arguments.
+
+    A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
+    decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
+    """
+    if (scalars := spec_of(function).arguments.encode_scalars(args, kwargs)) is not None:
+        return scalars, {}
+    parents: dict[str, Job[Any]] = {}  # by id
+    hinted: set[str] = set()
+
+    def encode_hook(argument: Any) -> Any:
+        if not isinstance(argument, Job):
+            return encode_custom(argument)
+        parents[ref_of(argument).id] = argument
+        return reference(argument)
+
+    def decode_hook(type_: Any, argument: Any) -> Any:
+        if not is_job(type_):
+            return decode_custom(type_, argument)
+        if not (isinstance(argument, dict) and argument.get(JOB) in parents):
+            raise TypeError("it takes a job, as enqueue returns it")
+        hinted.add(argument[JOB])
+        return parents[argument[JOB]]
+
+    value = spec_of(function).arguments.encode(args, kwargs, encode_hook, decode_hook)
+    if unhinted := parents.keys() - hinted:
+        raise TypeError(
+            f"{parents[min(unhinted)]} is an argument of {function.name}, whose type hints do not mention a job: write"
+            " raftq.Job[…] there, or pass the result"
+        )
+    return value, parents
+
+
+def _check_rerun(options: CallOptions, config: JobConfig) -> None:
+    """Raise ValueError if ``rerun=True`` conflicts with other options."""
+    if options.get("key") is None:
+        raise ValueError("rerun= is for jobs with a key=")
+    if config.is_external:
+        raise ValueError("rerun= is for jobs that workers of raftq run")
+    if options.get("connection") is not None:
+        raise ValueError("a job with rerun= cannot be part of your own transaction")
 
 
 def _new_id() -> str:
@@ -421,12 +442,12 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
     if (run := active_run.get()) is not None:
         current = run.state()
         if len(current.enqueued) < MAX_ENQUEUED_IDS:
-            current.enqueued.add(job._known_id)
+            current.enqueued.add(ref_of(job).id)
         if _is_running(insert.queue, insert.key):
             current.add_follow_up(job, insert)
             return True
     batch = current_batch.get()
-    return batch is not None and batch._add(job, insert)
+    return batch is not None and batch.add(job, insert)
 
 
 def _is_running(queue: str, key: str) -> bool:
@@ -445,23 +466,3 @@ def _check_dependency_count(count: int) -> None:
             f"a job can wait for {MAX_AFTER} others at most, not for {count:,}: combine the results in groups,"
             " and let one more job combine the groups"
         )
-
-
-class SyncFunction(JobFunction[P, R_co]):
-    """A job function that is a ``def``."""
-
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Call the function directly, without enqueuing a job."""
-        self._check_has_no_options("a direct call", "call enqueue(…)")
-        result: R_co = self.function(*args, **kwargs)
-        return result
-
-
-class AsyncFunction(JobFunction[P, R_co]):
-    """A job function that is an ``async def``."""
-
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Call the function directly. This is an ``async def`` so that frameworks see that they must await it."""
-        self._check_has_no_options("a direct call", "call enqueue(…)")
-        result: R_co = await self.function(*args, **kwargs)
-        return result

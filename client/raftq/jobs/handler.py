@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from inspect import isasyncgenfunction, unwrap
 from typing import Any
 
+from raftq.client.sync_client import bridge_of
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.definition import active_run
 from raftq.jobs.dependencies import aended_jobs, ended_jobs
@@ -17,7 +18,7 @@ from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.runs import Run
 from raftq.model.tasks import Modification, Task
 from raftq.worker.execution import WorkTimeoutError
-from raftq.worker.handlers import Context, Handler, uses_context_call
+from raftq.worker.handlers import Context, Handler, channel_of, uses_context_call
 
 Middleware = Callable[[CurrentJob], Iterator[None]] | Callable[[CurrentJob], AsyncIterator[None]]
 
@@ -69,16 +70,16 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
         raise _reason_of(error) from None
     run.set_result(result)
     if run.is_large:
-        await function.app.client._arun(run.check_result_size)
+        await bridge_of(function.app.client).arun(run.check_result_size)
 
 
 def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
     ids = run.parent_ids
     args, kwargs = run.decode_arguments(ended_jobs(function.app, ids) if ids else {})
-    result = context._call(function.function, *args, **kwargs)
+    result = channel_of(context).call(function.function, *args, **kwargs)
     run.set_result(result)
     if run.is_large:
-        function.app.client._run(run.check_result_size)
+        bridge_of(function.app.client).run(run.check_result_size)
 
 
 @contextmanager

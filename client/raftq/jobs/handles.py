@@ -25,7 +25,8 @@ from typing import (
     TypeVar,
 )
 
-from raftq.client.async_client import AsyncClient
+from raftq.client.async_client import AsyncClient, send_action
+from raftq.client.sync_client import bridge_of
 from raftq.errors import (
     InvalidRequest,
     JobFailed,
@@ -36,13 +37,13 @@ from raftq.errors import (
     TooLarge,
 )
 from raftq.jobs import job_state, results
-from raftq.jobs.definition import JobDefinition, active_run, inline_runner
+from raftq.jobs.definition import JobDefinition, active_run, app_state, inline_runner, spec_of
 from raftq.jobs.held_jobs import RETRY_PAUSE_S, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.streams import StreamReader
 from raftq.model.streams import StreamEvent
-from raftq.model.tasks import Change, Task
+from raftq.model.tasks import Change, Insert, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 from raftq.wire.job_header import InvalidHeader, read_header
 from raftq.wire.jobs import CHANGED, ON_REQUEST, ActionResult, CancelRequest, RequeueRequest
@@ -96,7 +97,7 @@ def blocking_method(
     @wraps(method)
     def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        result = app.client._run(lambda client: method(self, client, *args, **kwargs))
+        result = bridge_of(app.client).run(lambda client: method(self, client, *args, **kwargs))
         if runner := inline_runner(app):
             runner.run_ready()
         return result
@@ -113,7 +114,9 @@ def awaitable_method(
     @wraps(method)
     async def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        result = await app.client._arun(lambda client: method(self, client, *args, **kwargs))
+        result = await bridge_of(app.client).arun(
+            lambda client: method(self, client, *args, **kwargs)
+        )
         if runner := inline_runner(app):
             await runner.arun_ready()
         return result
@@ -136,6 +139,67 @@ async def job_not_found(
     return JobNotFound(default)
 
 
+class JobRef:
+    """Which task a :class:`Job` stands for. This can change: the cluster decides who has a key.
+
+    A handle by key stands for the current use of the key, and ``id`` is the one that it found last. Until then, its ``id``
+    is a placeholder that no task has.
+    """
+
+    def __init__(self, function: JobDefinition, id_: str, key: str, *, is_by_key: bool) -> None:
+        self.function = function
+        self.id = id_
+        self.key = key
+        self.is_by_key = is_by_key
+        self.has_id = not is_by_key
+        self.dependencies: dict[str, JobRef] = {}  # by their ids when this job was prepared
+        self.repeats: list[JobRef] = []  # the later handles with its key in the same request
+        self.is_in_batch = False  # True within ``with app.batch()``, and after it has raised
+        self.start: tuple[Job[Any], Insert] | None = None  # see ``Workflow.with_start``
+
+    def found(self, id_: str) -> None:
+        """Record the id from a response."""
+        self.id, self.has_id = id_, True
+
+    def waits_for_key(self) -> bool:
+        """Return whether one of the job's dependencies was given by key, and so has to be looked up."""
+        return any(dependency.is_by_key for dependency in self.dependencies.values())
+
+    async def look_up(self, client: AsyncClient, *, is_latest: bool = False) -> Task | None:
+        """For a handle by key, find the current or the latest use of the key, and return its task. Otherwise return None."""
+        tasks = await client.tasks(self.function.queue, key=self.key) if self.is_by_key else []
+        if not tasks:
+            return None
+        task = tasks[-1 if is_latest else 0]
+        self.found(task.id)
+        return task
+
+    async def cancel(self, client: AsyncClient) -> bool:
+        """Cancel the job. Return False if it had already ended."""
+        # The program that holds an external job would not notice the cancellation, so such a job ends at once.
+        result = await self.act(
+            client, CancelRequest(release=spec_of(self.function).config.is_external)
+        )
+        return result is not None and result.outcome in CHANGED
+
+    async def act(
+        self, client: AsyncClient, request: CancelRequest | RequeueRequest
+    ) -> ActionResult | None:
+        """Send a request about this job. Return None if there is no such job, and raise ``InvalidRequest`` if it is refused."""
+        request.queue = self.function.queue
+        request.key, request.ids = (self.key, []) if self.is_by_key else ("", [self.id])
+        try:
+            (result,) = (await send_action(client, request)).results
+        except (InvalidRequest, TooLarge):  # the id is untrusted input
+            return None
+        if result.outcome == "not_found":
+            return None
+        self.found(result.id)
+        if result.outcome == "refused":
+            raise InvalidRequest(result.detail)
+        return result
+
+
 class Job(MigrationHints, Generic[R_co]):
     """A job that was enqueued. To get it in another process, use its key: ``send_mail.job(key)``."""
 
@@ -154,21 +218,14 @@ class Job(MigrationHints, Generic[R_co]):
         self.function = function
         self.key = key
         """The key with which the job was enqueued or looked up, or ""."""
-        # A handle by key stands for the current use of the key, and ``known_id`` is the one that it found last.
-        self._is_by_key = is_by_key
-        self._known_id = id_
-        self._has_id = not is_by_key
-        self._dependencies: dict[str, Job[Any]] = {}  # by their ids when this job was prepared
-        self._repeats: list[Job[Any]] = []  # the later handles with its key in the same request
+        self._ref = JobRef(function, id_, key, is_by_key=is_by_key)
         self.is_new = True
         """False if a job with this key already existed. Always true with ``connection=``, which cannot tell."""
-        # True within ``with app.batch()``, and after that block if it has raised.
-        self._is_in_batch = False
         self.is_rerun = is_rerun
         """Whether the job was enqueued with ``rerun=True``: it replaces the job with its key, or runs after it."""
 
     def __repr__(self) -> str:
-        name = f"key={self.key!r}" if self._is_by_key else repr(self._known_id)
+        name = f"key={self.key!r}" if self._ref.is_by_key else repr(self._ref.id)
         return f"Job({self.function.queue!r}, {name})"
 
     @property
@@ -180,18 +237,9 @@ class Job(MigrationHints, Generic[R_co]):
         Raises:
             MisuseError: no call of this handle has found a job yet.
         """
-        if not self._has_id:
+        if not self._ref.has_id:
             raise MisuseError(f"the id of {self} is not known yet: call status() first")
-        return self._known_id
-
-    async def _look_up(self, client: AsyncClient, *, is_latest: bool = False) -> Task | None:
-        """For a handle by key, find the current or the latest use of the key, and return its task. Otherwise return None."""
-        tasks = await client.tasks(self.function.queue, key=self.key) if self._is_by_key else []
-        if not tasks:
-            return None
-        task = tasks[-1 if is_latest else 0]
-        self._known_id, self._has_id = task.id, True
-        return task
+        return self._ref.id
 
     async def _result(self, client: AsyncClient, timeout: Duration = 60) -> R_co:  # noqa: ASYNC109 - part of the public API
         """Wait until the job has finished, and return what the function returned.
@@ -203,7 +251,7 @@ class Job(MigrationHints, Generic[R_co]):
             JobNotFound: the result was not stored: the function needs ``keep=``.
         """
         timeout_s = duration_s(timeout)
-        if (in_memory := self.function.app._in_memory) is not None:
+        if (in_memory := app_state(self.function.app).in_memory) is not None:
             timeout_s = min(timeout_s, in_memory.max_wait_s)
         task = await self._wait_until_done(client, timeout_s)
         return self._decode_result(task)
@@ -218,7 +266,7 @@ class Job(MigrationHints, Generic[R_co]):
             task = await self._fetch_task(client)
         except JobNotFound as error:
             raise await job_not_found(
-                client, self._known_id, [self.function.queue], error.detail
+                client, self._ref.id, [self.function.queue], error.detail
             ) from None
         state, reason = task.state, ""
         assert state  # it was read
@@ -228,10 +276,10 @@ class Job(MigrationHints, Generic[R_co]):
             reason = _cancelled_text(task)
         elif job_state.is_failed_child(task):
             reason = "its workflow handles the failure"
-        elif state == "waiting" and self.function._config.is_external:
+        elif state == "waiting" and spec_of(self.function).config.is_external:
             reason = "a person or another program has to finish it"
-        elif state != "finished" and (state != "running" or self.function._is_workflow):
-            silent = {"ended"} if self.function._is_workflow else {"running", "ended"}
+        elif state != "finished" and (state != "running" or spec_of(self.function).is_workflow):
+            silent = {"ended"} if spec_of(self.function).is_workflow else {"running", "ended"}
             with suppress(NotFound):  # the job has just ended
                 waiting = await client.reason(task.id)
                 reason = "" if waiting.code in silent else waiting.text
@@ -247,13 +295,7 @@ class Job(MigrationHints, Generic[R_co]):
         still counts towards ``max_running=``. It is then kept for its ``keep``, or else for an hour. The jobs that need
         its success are cancelled too.
         """
-        # The program that holds an external job would not notice the cancellation, so such a job ends at once.
-        result = await self._act(client, CancelRequest(release=self.function._config.is_external))
-        return result is not None and result.outcome in CHANGED
-
-    async def _cancel_with(self, client: AsyncClient) -> bool:
-        """Like ``acancel``, over the given client. For a workflow that cancels its child."""
-        return await self._cancel(client)
+        return await self._ref.cancel(client)
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
         """Finish an ``external`` job with a result, such as an approval. Return False if it had already ended.
@@ -261,13 +303,13 @@ class Job(MigrationHints, Generic[R_co]):
         Raises:
             TypeError: the result does not match the function's return type hint.
         """
-        fields = job_state.with_result(self.function._arguments, result)
+        fields = job_state.with_result(spec_of(self.function).arguments, result)
 
         def finish(task: Task) -> Change | None:
             if job_state.is_decided(task, self.function.queue):
                 return None
             # Without a ``keep``, it is moved too: its deletion by another client would not count as a success.
-            keep_ms = job_state.keep_ms_of(task, self.function._config.keep_ms)
+            keep_ms = job_state.keep_ms_of(task, spec_of(self.function).config.keep_ms)
             change = job_state.move_to_done(task, self.function.queue, keep_ms or 0, **fields)
             return replace(change, result=results.of_success(task, fields))
 
@@ -286,25 +328,8 @@ class Job(MigrationHints, Generic[R_co]):
             InvalidRequest: a later job has its key, it was cancelled while it waited for other jobs, it was
                 cancelled and its function is still running, or it is the failed child of a workflow.
         """
-        if await self._act(client, RequeueRequest()) is None:
+        if await self._ref.act(client, RequeueRequest()) is None:
             raise self._missing_error()
-
-    async def _act(
-        self, client: AsyncClient, request: CancelRequest | RequeueRequest
-    ) -> ActionResult | None:
-        """Send a request about this job. Return None if there is no such job, and raise ``InvalidRequest`` if it is refused."""
-        request.queue = self.function.queue
-        request.key, request.ids = (self.key, []) if self._is_by_key else ("", [self._known_id])
-        try:
-            (result,) = (await client._send_action(request)).results
-        except (InvalidRequest, TooLarge):  # the id is untrusted input
-            return None
-        if result.outcome == "not_found":
-            return None
-        self._known_id, self._has_id = result.id, True
-        if result.outcome == "refused":
-            raise InvalidRequest(result.detail)
-        return result
 
     def stream(self, after: int = 0) -> Iterator[StreamEvent]:
         """Yield the job's output as it is emitted, after the cursor ``after``. The last event is ``"end"``.
@@ -317,15 +342,15 @@ class Job(MigrationHints, Generic[R_co]):
             InvalidRequest: the cursor is not of this job.
             Reject: you call this inside another job, and would have to wait.
         """
-        reader = self.function.app.client._run(partial(self._reader, after))
+        reader = bridge_of(self.function.app.client).run(partial(self._reader, after))
         while not reader.is_over:
-            yield from self.function.app.client._run(reader.read)
+            yield from bridge_of(self.function.app.client).run(reader.read)
 
     async def astream(self, after: int = 0) -> AsyncIterator[StreamEvent]:
         """Like :meth:`stream`, for ``async for``."""
-        reader = await self.function.app.client._arun(partial(self._reader, after))
+        reader = await bridge_of(self.function.app.client).arun(partial(self._reader, after))
         while not reader.is_over:
-            for event in await self.function.app.client._arun(reader.read):
+            for event in await bridge_of(self.function.app.client).arun(reader.read):
                 yield event
 
     async def _reader(self, after: int, client: AsyncClient) -> StreamReader:
@@ -333,15 +358,13 @@ class Job(MigrationHints, Generic[R_co]):
         try:
             task = await self._fetch_task(client)
         except JobNotFound as missing:
-            error = await job_not_found(
-                client, self._known_id, [self.function.queue], missing.detail
-            )
+            error = await job_not_found(client, self._ref.id, [self.function.queue], missing.detail)
             if not error.ended_at:  # otherwise it has just finished without output
                 raise
         else:
             is_decided = task.queue != self.function.queue
             _check_may_wait(self, is_decided=is_decided)
-        return StreamReader(self._known_id, after, self.function.app._in_memory)
+        return StreamReader(self._ref.id, after, app_state(self.function.app).in_memory)
 
     # The public methods.
     aresult = awaitable_method(_result)
@@ -381,7 +404,7 @@ class Job(MigrationHints, Generic[R_co]):
             raise JobFailed(task.err)
         if task.cancelled:
             return False
-        if job_state.keep_ms_of(task, self.function._config.keep_ms) is None:
+        if job_state.keep_ms_of(task, spec_of(self.function).config.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
         is_decided = job_state.is_decided(task, self.function.queue)
         _check_may_wait(self, is_decided=is_decided)
@@ -395,13 +418,15 @@ class Job(MigrationHints, Generic[R_co]):
         header = read_header(task.value)
         if isinstance(header, InvalidHeader):
             raise TypeError(f"the result of {self} cannot be read: {header.reason}")
-        result: R_co = self.function._arguments.decode_result(header.result, header.result_zones)
+        result: R_co = spec_of(self.function).arguments.decode_result(
+            header.result, header.result_zones
+        )
         return result
 
     async def _wait_for_change(self, client: AsyncClient, last_seen: Task | None) -> Task:
         """Wait for a version of the job newer than ``last_seen``. Once the job was found, retry through outages."""
         # A workflow changes at each wake-up, but only its end matters here.
-        is_workflow = last_seen is not None and self.function._is_workflow
+        is_workflow = last_seen is not None and spec_of(self.function).is_workflow
         while_in = self.function.queue if is_workflow else ""
         while True:
             try:
@@ -423,7 +448,7 @@ class Job(MigrationHints, Generic[R_co]):
                 if status.state in {"finished", "cancelled"}:
                     return TimeoutError(f"{self} has ended just after the timeout")
                 reason = status.reason or "it is running"
-                in_memory = self.function.app._in_memory
+                in_memory = app_state(self.function.app).in_memory
                 if in_memory and in_memory.max_wait_s < inf and status.state == "waiting":
                     reason = "in a test, jobs run only during InMemoryApp.advance()"
                 if error_line := status.error.partition("\n")[0]:
@@ -437,10 +462,10 @@ class Job(MigrationHints, Generic[R_co]):
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
         """Read the job's task. Raise ``JobNotFound`` if there is none, or if the id is that of an unrelated task."""
         try:
-            if self._is_by_key:
+            if self._ref.is_by_key:
                 task = await self._fetch_current(client, **wait_options)
             else:
-                task = await client.task(self._known_id, **wait_options)
+                task = await client.task(self._ref.id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             raise self._missing_error() from None
         if task.queue not in queues_of(self.function.queue):
@@ -451,25 +476,30 @@ class Job(MigrationHints, Generic[R_co]):
         """Read the current use of the key. A wait is for the use that was found last, and ends if that is deleted."""
         if wait_options.get("newer_than", -1) >= 0:
             with suppress(NotFound):
-                await client.task(self._known_id, **wait_options)
-        task = await self._look_up(client)
+                await client.task(self._ref.id, **wait_options)
+        task = await self._ref.look_up(client)
         if task is None:
             raise self._missing_error()
         return task
 
     def _missing_error(self) -> JobNotFound:
         """Return the error for a job that has no task, with the likely reason."""
-        if self._is_in_batch:
+        if self._ref.is_in_batch:
             reason = "the jobs of a batch are enqueued at the end of its block, unless that raises an exception"
-        elif self.function._config.keep_ms is None:
+        elif spec_of(self.function).config.keep_ms is None:
             reason = f"it has ended, or was never enqueued; {KEEP_HINT}"
         else:
             reason = "no such job is waiting, running or kept"
-        if self.key and not self._is_by_key:
+        if self.key and not self._ref.is_by_key:
             reason += f". If a later job has replaced it, {self.function.name}.job({self.key!r}) finds that one"
         elif _KEY_LIKE_AN_ID.fullmatch(self.key):
             reason += f". To find a job by its id, write {self.function.name}.job(id=…)"
         return JobNotFound(f"there is no {self}: {reason}")
+
+
+def ref_of(job: Job[Any]) -> JobRef:
+    """Return the internal state of a handle."""
+    return job._ref  # noqa: SLF001 - the accessor
 
 
 def _cancelled_text(task: Task) -> str:
@@ -491,7 +521,7 @@ def _check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
         return
     current = run.state()
     # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
-    is_own_job = job.is_new and job._known_id in current.enqueued
+    is_own_job = job.is_new and ref_of(job).id in current.enqueued
     if is_own_job or not is_decided:
         raise Reject(
             f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"

@@ -8,7 +8,7 @@ from msgspec import UNSET, Raw, json
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import Overloaded, PermissionDenied, RaftqError
-from raftq.jobs.definition import JobDefinition
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.serialization.arguments import encode
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_FIELD_BYTES
@@ -42,7 +42,7 @@ async def write_retention(client: AsyncClient, functions: Sequence[JobDefinition
     """
     rows: Sequence[Settings] | None = None
     for function in functions:
-        wanted = function._config.history_ms
+        wanted = spec_of(function).config.history_ms
         if wanted is None:
             continue
         try:

@@ -8,7 +8,7 @@ forever.
 from typing import Final
 
 from raftq.jobs import job_state
-from raftq.jobs.definition import JobDefinition
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.run_state import RunState
 from raftq.model.tasks import Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
@@ -40,7 +40,7 @@ def incompatible_error(job: RunState, function: JobDefinition, error: TypeError)
     if not isinstance(job.task.value, dict):
         return Reject(str(error))
     incompatible_ms = job_state.incompatible_ms(job.task)
-    if incompatible_ms >= MAX_INCOMPATIBLE_MS and function._config.attempts != 0:
+    if incompatible_ms >= MAX_INCOMPATIBLE_MS and spec_of(function).config.attempts != 0:
         return NoCompatibleCode(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = incompatible_pause_ms(incompatible_ms)
     value = job_state.incompatible_value(job.task, job.new_fields)

@@ -11,10 +11,11 @@ from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import change_document, delete_document, insert_document
+from raftq.client.sync_client import bridge_of
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
-from raftq.jobs.definition import JobDefinition
-from raftq.jobs.handles import Job
+from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.jobs.handles import Job, ref_of
 from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
 from raftq.model.task_logs import add_emits, add_log_parts
@@ -26,7 +27,7 @@ from raftq.wire.documents import ModifyRequest
 from raftq.wire.job_header import HEADER
 from raftq.worker.completions import with_lists
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
-from raftq.worker.handlers import Context, HandlerFunction
+from raftq.worker.handlers import Context, HandlerFunction, channel_of
 
 # These limits leave room for the job's own task with its result, and for the rest of the request.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
@@ -92,6 +93,7 @@ class RunState:
         self.attempt = task.attempt
         self.task = task
         self.context = context
+        self.channel = channel_of(context)
         self.header = dict(job_state.header_of(task))
         self.new_fields: dict[str, Any] = {}  # the fields of the header that this run has set
         self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
@@ -108,10 +110,14 @@ class RunState:
         reason = only_error(error)
         if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
             return False
-        return self._function._config.is_final(reason, self.attempt)
+        return spec_of(self._function).config.is_final(reason, self.attempt)
 
     def store(self, name: str, value: object) -> None:
-        """Set a header field, and let the worker write it."""
+        """Set a header field, and let the worker write it. The next run finds it there.
+
+        An adapter's field must grow by less than 100 bytes, because the progress may take 300 of the 400 bytes by which
+        ``Context.change_value`` can grow a value on a full node.
+        """
         self.header[name] = self.new_fields[name] = value
         if self._base_value is None:
             self._base_value = job_state.base_value(self.task)
@@ -120,11 +126,11 @@ class RunState:
 
     def emit(self, chunk: object) -> None:
         """Queue a chunk for the job's stream."""
-        self.context._stream_writer().own.emit(encode_chunk(chunk))
+        self.channel.stream_writer().own.emit(encode_chunk(chunk))
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
-        if any(one._is_by_key for one in job._dependencies.values()):
+        if ref_of(job).waits_for_key():
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
             )
@@ -156,9 +162,7 @@ class RunState:
         self._ending = ending or Modification()
         if any(insert.key for _, insert in follow_ups):
             # The worker then calls ``on_id_conflict(task, error)``, and commits its result.
-            self.context._on_id_conflict = HandlerFunction(
-                self._resolve, is_async=True, arguments=2
-            )
+            self.channel.on_id_conflict = HandlerFunction(self._resolve, is_async=True, arguments=2)
         return self._commit(follow_ups)
 
     def _commit(self, follow_ups: list[enqueue.PreparedJob]) -> Modification:
@@ -183,4 +187,4 @@ class RunState:
         The key of a follow-up is in use, and others need its id; see :func:`raftq.jobs.enqueue.inserts_of`.
         """
         ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
-        return self._commit(await self._function.app.client._arun(ask))
+        return self._commit(await bridge_of(self._function.app.client).arun(ask))

@@ -19,6 +19,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
 from raftq.jobs import job_state, results
 from raftq.jobs.current import CurrentJob
+from raftq.jobs.definition import spec_of
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.history import result_for_history
@@ -45,7 +46,7 @@ class Run:
         self._context = context
         self._header = read_header(task.value)
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
-        self._keep_ms = job_state.keep_ms_of(task, function._config.keep_ms)
+        self._keep_ms = job_state.keep_ms_of(task, spec_of(function).config.keep_ms)
         self._created: list[tuple[RunState, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self._reported: object = UNSET  # for the parent, or the history of a job that is not kept
@@ -102,7 +103,9 @@ class Run:
         function = self._function
         try:
             refuse_workflow(function, self._task)
-            arguments = function._arguments.decode(self._task.value, partial(self._decode, parents))
+            arguments = spec_of(function).arguments.decode(
+                self._task.value, partial(self._decode, parents)
+            )
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error
         if self._header.incompatible_since is not None:  # ``base_value`` leaves this field out
@@ -123,11 +126,11 @@ class Run:
                 " decorator of an async def job has to await it"
             )
         if self._keep_ms is None and not self._task.parent:
-            if result is not None and self._function._config.history_ms != 0:
+            if result is not None and spec_of(self._function).config.history_ms != 0:
                 self._reported = result_for_history(result)
             return
         try:
-            self._result = job_state.with_result(self._function._arguments, result)
+            self._result = job_state.with_result(spec_of(self._function).arguments, result)
         except TypeError as error:  # a retry would repeat the work and fail here again
             raise Reject(f"the function has run, but {error}") from error
         self._reported = results.of_success(self._task, self._result)

@@ -17,7 +17,7 @@ from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.config import refuse_options
-from raftq.jobs.definition import JobApp, JobDefinition
+from raftq.jobs.definition import JobApp, JobDefinition, app_state, spec_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.scheduling.deploy_sync import DeploySync
@@ -25,22 +25,20 @@ from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedules_queue
 from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.handlers import Handler
 from raftq.worker.logs import abbreviate_queues
-from raftq.worker.worker import Worker
+from raftq.worker.worker import Worker, control_of
 
 
 class WorkerApp(JobApp, Protocol):
     """What a worker uses of an app."""
 
-    _middlewares: list[Middleware]
-
     @property
     def functions(self) -> Mapping[str, JobFunction[..., Any]]: ...
 
 
-class _Workflow(Protocol):
-    """What a worker uses of a function with ``is_workflow``, whose package is above this one."""
+class _WorkflowSpec(Protocol):
+    """What a worker uses of the spec of a workflow, whose package is above this one."""
 
-    def _register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
+    def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
 
 
 def worker_of(
@@ -75,7 +73,9 @@ def worker_of(
         apps = [app for app in apps if not selected.isdisjoint(app.functions)]
     served = {function.queue: function for _, function in runnable}
     served |= {
-        queue: each for queue, each in _functions_of(apps).items() if each._config.is_external
+        queue: each
+        for queue, each in _functions_of(apps).items()
+        if spec_of(each).config.is_external
     }
     schedules = ScheduleRunner(all_functions)
     queues = [function.queue for _, function in runnable]
@@ -90,17 +90,18 @@ def worker_of(
             " split the functions into several apps, with separate workers"
         )
     worker = Worker(client, *queues, *schedule_queues, **options)
+    control = control_of(worker)
     for queue in schedule_queues:
-        worker._handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
+        control.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
     deploy_sync = DeploySync(served, schedules)
-    worker._on_start = deploy_sync.write
-    worker._background = deploy_sync.keep_updated
+    control.on_start = deploy_sync.write
+    control.background = deploy_sync.keep_updated
     for app, function in runnable:
-        if function._is_workflow:
-            cast(_Workflow, function)._register(worker, app._middlewares)
+        if spec_of(function).is_workflow:
+            cast(_WorkflowSpec, spec_of(function)).register(worker, app_state(app).middlewares)
         else:
-            handler = handler_of(function, app._middlewares)
-            handle_jobs(worker, function, handler, function._config.backoff_s)
+            handler = handler_of(function, app_state(app).middlewares)
+            handle_jobs(worker, function, handler, spec_of(function).config.backoff_s)
     return worker
 
 
@@ -110,7 +111,7 @@ def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFu
         (app, function)
         for app in apps
         for function in app.functions.values()
-        if not function._config.is_external
+        if not spec_of(function).config.is_external
     ]
 
 
@@ -127,11 +128,15 @@ def _selected_queues(apps: Sequence[WorkerApp], names: Collection[str]) -> set[s
     for wanted in names:
         matches = [function for name, function in functions if wanted in (name, function.queue)]
         if not matches:
-            known = tuple(name for name, function in functions if not function._config.is_external)
+            known = tuple(
+                name for name, function in functions if not spec_of(function).config.is_external
+            )
             raise InvalidRequest(
                 f"there is no job or workflow {wanted!r}; there are {abbreviate_queues(known)}"
             )
-        queues = {function.queue for function in matches if not function._config.is_external}
+        queues = {
+            function.queue for function in matches if not spec_of(function).config.is_external
+        }
         if not queues:
             raise InvalidRequest(f"{wanted} is external, so no worker runs it")
         selected |= queues
@@ -142,19 +147,18 @@ def handle_jobs(
     worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
 ) -> None:
     """Register the handler and the retry policy of a function with a worker."""
+    config = spec_of(function).config
     # The worker calls ``failed_value`` and ``replacement`` with the job's task.
-    worker._handle(
+    control_of(worker).handle(
         function.queue,
         handler,
-        attempts=function._config.attempts,
+        attempts=config.attempts,
         backoff=backoff_s,
-        retry_if=function._config.is_retryable,
+        retry_if=config.is_retryable,
         failed_value=job_state.failed_value,
-        replacement=partial(
-            held_jobs.replacement, queue=function.queue, keep_ms=function._config.keep_ms
-        ),
+        replacement=partial(held_jobs.replacement, queue=function.queue, keep_ms=config.keep_ms),
         failed_result=results.of_failure,
-        timeout=function._config.timeout_s,
+        timeout=config.timeout_s,
     )
 
 

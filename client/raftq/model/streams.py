@@ -1,7 +1,7 @@
 """The class ``StreamEvent``: an item in the output of a job or workflow."""
 
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self
+from typing import Any, Literal
 
 from raftq.model.values import decode_json
 from raftq.wire import streams as wire
@@ -27,19 +27,19 @@ class StreamEvent:
     """When it was stored, in ms since the epoch; 0 for ``"truncated"`` and ``"end"``."""
     _document: wire.StreamEvent = field(repr=False, compare=False)
 
-    @classmethod
-    def _of(cls, document: wire.StreamEvent) -> Self:
-        """Return the event for a document from a node."""
-        return cls(
-            type=document.type,
-            cursor=document.cursor,
-            step=document.step,
-            value=decode_json(document.value) if document.value else None,
-            state=document.state or "",
-            at=document.at,
-            _document=document,
-        )
-
     def sse(self) -> str:
         """Return the event as a node sends it to browsers: a server-sent event with the cursor as its id."""
         return wire.server_sent_event(self._document)
+
+
+def stream_event_of(document: wire.StreamEvent) -> StreamEvent:
+    """Return the event for a document from a node."""
+    return StreamEvent(
+        type=document.type,
+        cursor=document.cursor,
+        step=document.step,
+        value=decode_json(document.value) if document.value else None,
+        state=document.state or "",
+        at=document.at,
+        _document=document,
+    )

@@ -25,6 +25,7 @@ from raftq.worker.deadlines import Deadlines, Limit
 from raftq.worker.execution import TaskRun, WorkTimeoutError
 from raftq.worker.retry_policy import RetryPolicy
 from raftq.worker.signals import install_signal_handlers
+from raftq.worker.worker import control_of
 
 # The heartbeat for each state of a worker; the default is WORKING.
 HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
@@ -87,15 +88,16 @@ class SupervisedWorker:
 
     def watch(self, worker: Worker) -> None:
         """Send the heartbeats for this worker from now on, and retire it if one of its functions is blocked."""
-        on_start = worker._on_start
+        control = control_of(worker)
+        on_start = control.on_start
 
         async def before_claims(client: AsyncClient) -> None:
             await _record_overruns(worker, self._deadlines.take_overruns())
             if on_start is not None:
                 await on_start(client)
 
-        worker._on_start, worker._deadlines = before_claims, self._deadlines
-        worker._on_blocked = lambda: self._retire(worker, "a function is blocked")
+        control.on_start, control.deadlines = before_claims, self._deadlines
+        control.on_blocked = lambda: self._retire(worker, "a function is blocked")
         self._worker = worker
 
     def exit_if_blocked(self, code: int) -> None:
@@ -103,7 +105,7 @@ class SupervisedWorker:
 
         Python would wait for a thread pool of that function, which would keep working beside the task's next attempt.
         """
-        if self._worker is not None and self._worker._is_blocked:
+        if self._worker is not None and control_of(self._worker).is_blocked:
             atexit._run_exitfuncs()  # os._exit would skip the exit hooks
             sys.stdout.flush()
             os._exit(code)
@@ -137,16 +139,17 @@ class SupervisedWorker:
         the worker then counts as frozen.
         """
         self._check_isolation(worker)
+        control = control_of(worker)
         if self._deadlines.is_executing() or not any(
-            run.is_past_deadline() for run in worker._active_runs
+            run.is_past_deadline() for run in control.active_runs
         ):
-            is_set_aside = worker._is_blocked or self._has_isolated
+            is_set_aside = control.is_blocked or self._has_isolated
             os.write(
                 self._pipe, SET_ASIDE if is_set_aside else HEARTBEATS.get(worker.state, WORKING)
             )
         if worker.state == "running" and (overruns := self._deadlines.take_overruns()):
             recording = _record_overruns(worker, overruns)
-            asyncio.run_coroutine_threadsafe(recording, worker._services.threads.loop)
+            asyncio.run_coroutine_threadsafe(recording, control.services.threads.loop)
         if self._sources is not None and self._sources.have_changed():
             _log.info("a source file has changed: restarting")
             self._sources = None  # report the change only once
@@ -160,8 +163,8 @@ class SupervisedWorker:
             self._has_isolated = True
         elif self._has_isolated:
             self._retire(worker, "this process has run a task alone")
-        elif worker._isolation is not None:
-            self._suspect = worker._isolation.suspect
+        elif (isolation := control_of(worker).isolation) is not None:
+            self._suspect = isolation.suspect
 
     def _retire(self, worker: Worker, reason: str) -> None:
         """Let the worker finish its tasks and exit. Its next heartbeat makes the supervisor start a successor."""
@@ -169,14 +172,15 @@ class SupervisedWorker:
             self._is_retiring = True
             _log.warning("%s; another one takes over, and this one finishes its tasks", reason)
             worker.stop_when_done()
-            for run in worker._active_runs if worker._is_blocked else ():
+            control = control_of(worker)
+            for run in control.active_runs if control.is_blocked else ():
                 # A workflow leaves after its running steps.
                 run.lease.context.is_worker_stopping = True
 
 
 async def _record_overruns(worker: Worker, overruns: list[Limit]) -> None:
     """Store the timeouts for which the supervisor has killed another worker, on behalf of that worker."""
-    services = worker._services
+    services = control_of(worker).services
     for id_ in dict.fromkeys(limit.task_id for limit in overruns):
         limits = [limit for limit in overruns if limit.task_id == id_]
         try:

@@ -27,6 +27,7 @@ from raftq.supervisor.processes import WorkerProcess, reap_orphans
 from raftq.supervisor.supervisor import Supervisor
 from raftq.worker import Worker
 from raftq.worker.signals import SAME_REQUEST_S, install_signal_handlers
+from raftq.worker.worker import control_of
 
 Action = Literal["stop", "restart", "replace"]
 Actions = dict[Signals, tuple[Action, StopMode]]
@@ -121,7 +122,7 @@ class SignalledWorker:
         }
         install_signal_handlers(handlers | {Signals.SIGUSR2: reopen_log_files_soon})
         worker.run(loop_factory)
-        if worker._is_interrupted:
+        if control_of(worker).is_interrupted:
             self._requested.add("stop")
 
     def restart(self) -> NoReturn:

@@ -18,6 +18,8 @@ from queue import SimpleQueue
 from typing import Any, Final, Self, TypeAlias
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import bridge_of
+from raftq.jobs.definition import app_state, spec_of
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.worker_setup import WorkerApp, handle_jobs, runnable_functions
@@ -70,7 +72,7 @@ class InlineJobs(InMemoryApp):
         self._in_memory.inline_runner = self
         # The loop of the apps' client will not do, because an ``async def`` job may block its loop with an ``enqueue``.
         background = self._exit_stack.enter_context(self.queue.client())
-        self._loop = background._run(_running_loop)
+        self._loop = bridge_of(background).run(_running_loop)
         return self
 
     @property
@@ -133,7 +135,9 @@ class InlineJobs(InMemoryApp):
             worker = Worker(client, *queues, clock=SYSTEM_CLOCK)
             for app, function in runnable:
                 # Without a limit on attempts, the backoff is what ends the retries.
-                backoff_s = 0 if function._config.attempts else function._config.backoff_s
+                backoff_s = (
+                    0 if spec_of(function).config.attempts else spec_of(function).config.backoff_s
+                )
                 handle_jobs(worker, function, self._handler(app, function, calls), backoff_s)
             async with self._serving(worker) as serving:
                 idle = asyncio.create_task(self._wait_until_idle(client, worker))
@@ -146,7 +150,7 @@ class InlineJobs(InMemoryApp):
     def _handler(
         self, app: WorkerApp, function: JobFunction[..., Any], calls: _Calls | None
     ) -> Handler:
-        handler: Any = handler_of(function, app._middlewares)
+        handler: Any = handler_of(function, app_state(app).middlewares)
 
         async def run_async(task: Task, context: Context) -> Any:
             with self._recording_error(task):

@@ -10,10 +10,10 @@ from typing import Final, Self
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
-from raftq.jobs.definition import InMemory
+from raftq.jobs.definition import InMemory, app_state
 from raftq.jobs.worker_setup import WorkerApp, worker_of
 from raftq.testing.clock import ManualClock, settle
-from raftq.testing.memory import MemoryQueue
+from raftq.testing.memory import MemoryQueue, node_of
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_ms
@@ -74,11 +74,12 @@ class InMemoryApp:
 
     @contextmanager
     def _attached(self, app: WorkerApp) -> Iterator[None]:
-        previous, app._in_memory = app._in_memory, self._in_memory
+        state = app_state(app)
+        previous, state.in_memory = state.in_memory, self._in_memory
         try:
             yield
         finally:
-            app._in_memory = previous
+            state.in_memory = previous
 
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
@@ -109,7 +110,7 @@ class InMemoryApp:
             async with self._serving(worker):
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
-                while (next_ms := self.queue._next_arrival_ms()) and next_ms < until_ms:
+                while (next_ms := node_of(self.queue).next_arrival_ms()) and next_ms < until_ms:
                     clock.jump(next_ms - clock.time_ms())
                     await self._wait_until_idle(client, worker)
                 clock.jump(until_ms - clock.time_ms())
@@ -133,7 +134,7 @@ class InMemoryApp:
         async def busy_queues() -> list[str]:
             queues = await client.queues(exact=worker.queues)
             names = [queue.name for queue in queues if _may_have_work(queue, now_ms)]
-            return [name for name in names if self.queue._is_busy(name)]
+            return [name for name in names if node_of(self.queue).is_busy(name)]
 
         try:
             async with asyncio.timeout(self._jobs_timeout_s):

@@ -78,13 +78,10 @@ class MemoryQueue(Generic[ClockT]):
                 return fault
         return None
 
-    def _next_arrival_ms(self) -> int | None:
-        """Return when the next task becomes ready or a lease expires, in ms since the epoch, or None if never."""
-        return self._node.next_arrival_ms()
 
-    def _is_busy(self, queue: str) -> bool:
-        """Return whether a queue has a task that is claimed, or that its limits let a claim take now."""
-        return self._node.is_busy(queue)
+def node_of(queue: MemoryQueue[Any]) -> Node:
+    """Return the node of an in-memory cluster."""
+    return queue._node  # noqa: SLF001 - the accessor
 
 
 class _MemoryTransport:
@@ -104,7 +101,7 @@ class _MemoryTransport:
     ) -> CallResult[R]:
         """Run a request on the node. The timeouts are ignored, because there is no network that could delay it."""
         del timeout_s, wait_s
-        log_index, reply = await self._queue._call(verb, document)
+        log_index, reply = await self._queue._call(verb, document)  # noqa: SLF001 - the accessor
         decoded = decode(encode(reply, "json"), reply_type, "json")
         return CallResult(log_index, decoded, is_first_try=True)
 

@@ -86,7 +86,7 @@ class NodeLoop:
                 is_due = self.next_timer_s() < due_before_s
                 handle = heappop(self._timers) if is_due else self._ready.popleft()
                 if not handle.cancelled():
-                    handle._run()  # as event loops do
+                    handle._run()  # noqa: SLF001 - as event loops do
         finally:
             _set_running_loop(outer)
             self._is_running = False

@@ -7,7 +7,7 @@ Missing values are read from environment variables. The token never appears in a
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 from raftq.errors import InvalidRequest
 from raftq.wire.tokens import MAX_SECRET_CHARS
@@ -40,46 +40,49 @@ class Credentials:
     cert: str = ""
     key: str = ""
 
-    def _with_defaults(self, url_secret: str = "") -> Self:
-        """Return a copy whose empty fields are filled in: first from the URL's token, then from the environment."""
-        getenv = os.environ.get
-        token, token_file = self._token_or_file(url_secret)
-        # The key in the environment belongs to the certificate there, not to one that the program has passed.
-        default_key = "" if self.cert else getenv(KEY_VARIABLE, "")
-        return type(self)(
-            token=token,
-            token_file=token_file,
-            ca=self.ca or getenv(CA_VARIABLE, ""),
-            cert=self.cert or getenv(CERT_VARIABLE, ""),
-            key=self.key or default_key,
+
+def with_defaults(credentials: Credentials, url_secret: str = "") -> Credentials:
+    """Return a copy whose empty fields are filled in: first from the URL's token, then from the environment."""
+    getenv = os.environ.get
+    token, token_file = _token_or_file(credentials, url_secret)
+    # The key in the environment belongs to the certificate there, not to one that the program has passed.
+    default_key = "" if credentials.cert else getenv(KEY_VARIABLE, "")
+    return Credentials(
+        token=token,
+        token_file=token_file,
+        ca=credentials.ca or getenv(CA_VARIABLE, ""),
+        cert=credentials.cert or getenv(CERT_VARIABLE, ""),
+        key=credentials.key or default_key,
+    )
+
+
+def _token_or_file(credentials: Credentials, url_secret: str) -> tuple[str, str]:
+    """Return ``token`` and ``token_file`` from the first source that has either of them."""
+    if credentials.token or credentials.token_file:
+        return credentials.token, credentials.token_file
+    if token := url_secret or os.environ.get(TOKEN_VARIABLE, ""):
+        return token, ""
+    return "", os.environ.get(TOKEN_FILE_VARIABLE, "")
+
+
+def secret_of(credentials: Credentials) -> str:
+    """Return the token, or "" if there is none. A token file is read again at every call.
+
+    Raises:
+        InvalidRequest: the token file is unreadable or empty, or the token is malformed.
+    """
+    secret = credentials.token
+    if not secret and credentials.token_file:
+        try:
+            secret = Path(credentials.token_file).read_text(encoding="utf-8").strip()
+        except (OSError, UnicodeDecodeError) as error:
+            why = getattr(error, "strerror", None) or "it is not UTF-8 text"
+            raise InvalidRequest(f"the token file {credentials.token_file}: {why}") from None
+        if not secret:
+            raise InvalidRequest(f"the token file {credentials.token_file} is empty")
+    is_plain = secret.isascii() and secret.isprintable() and " " not in secret
+    if secret and not (is_plain and len(secret) <= MAX_SECRET_CHARS):
+        raise InvalidRequest(
+            f"a token must be at most {MAX_SECRET_CHARS} printable characters without a space"
         )
-
-    def _token_or_file(self, url_secret: str) -> tuple[str, str]:
-        """Return ``token`` and ``token_file`` from the first source that has either of them."""
-        if self.token or self.token_file:
-            return self.token, self.token_file
-        if token := url_secret or os.environ.get(TOKEN_VARIABLE, ""):
-            return token, ""
-        return "", os.environ.get(TOKEN_FILE_VARIABLE, "")
-
-    def _secret(self) -> str:
-        """Return the token, or "" if there is none. A token file is read again at every call.
-
-        Raises:
-            InvalidRequest: the token file is unreadable or empty, or the token is malformed.
-        """
-        secret = self.token
-        if not secret and self.token_file:
-            try:
-                secret = Path(self.token_file).read_text(encoding="utf-8").strip()
-            except (OSError, UnicodeDecodeError) as error:
-                why = getattr(error, "strerror", None) or "it is not UTF-8 text"
-                raise InvalidRequest(f"the token file {self.token_file}: {why}") from None
-            if not secret:
-                raise InvalidRequest(f"the token file {self.token_file} is empty")
-        is_plain = secret.isascii() and secret.isprintable() and " " not in secret
-        if secret and not (is_plain and len(secret) <= MAX_SECRET_CHARS):
-            raise InvalidRequest(
-                f"a token must be at most {MAX_SECRET_CHARS} printable characters without a space"
-            )
-        return secret
+    return secret

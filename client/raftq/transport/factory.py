@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from raftq.transport.api import Channel, Transport
-from raftq.transport.credentials import Credentials
+from raftq.transport.credentials import Credentials, secret_of, with_defaults
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.failure_detector import FailureDetector
 from raftq.transport.urls import Address, parse_urls, split_secret
@@ -20,7 +20,7 @@ def resolve_target(
         InvalidRequest: the URLs are invalid.
     """
     bare_urls, secret = split_secret(urls)
-    return tuple(parse_urls(bare_urls)), (credentials or Credentials())._with_defaults(secret)
+    return tuple(parse_urls(bare_urls)), with_defaults((credentials or Credentials()), secret)
 
 
 def open_transport(
@@ -35,7 +35,7 @@ def open_transport(
         InvalidRequest: the URLs are invalid, or the credentials cannot be used.
     """
     addresses, credentials = resolve_target(urls, credentials)
-    credentials._secret()  # report an unusable token now, not at the first call
+    secret_of(credentials)  # report an unusable token now, not at the first call
     detector = FailureDetector() if len(addresses) > 1 else None
     channels = [_create_channel(address, credentials, detector) for address in addresses]
     return Failover(channels, max_body_bytes=max_body_bytes, timeouts=timeouts)

@@ -20,6 +20,7 @@ from raftq.errors import (
     RaftqError,
     Unavailable,
     UntrustedCertificate,
+    is_definitive,
 )
 from raftq.transport.cluster_ids import Node, OtherCluster
 from raftq.wire.documents import Document
@@ -125,7 +126,7 @@ def _has_reached_node(error: RaftqError) -> bool:
 def _proves_not_applied(error: RaftqError) -> bool:
     """Return whether the error shows that no earlier attempt was applied either."""
     # If the call removes or replaces a member, an earlier attempt may be the very reason why that member is not found.
-    return error._definitive and error.code != "member_not_found"
+    return is_definitive(error) and error.code != "member_not_found"
 
 
 def is_node_specific(error: RaftqError) -> bool:

@@ -25,7 +25,7 @@ from raftq.errors import (
     error_of,
 )
 from raftq.transport.connect_errors import connect_error_text
-from raftq.transport.credentials import Credentials
+from raftq.transport.credentials import Credentials, secret_of
 from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.transport.failure_detector import PONG_S, QUIET_S, FailureDetector
 from raftq.transport.request_pairing import RequestPairing
@@ -269,7 +269,7 @@ class HttpChannel:
 
     def _auth_headers(self) -> dict[str, str]:
         if self._secret is None:
-            self._secret = self._credentials._secret()
+            self._secret = secret_of(self._credentials)
         return {"Authorization": f"Bearer {self._secret}"} if self._secret else {}
 
     def _request_error(self, error: Exception) -> RaftqError:  # noqa: PLR0911 - one for each kind

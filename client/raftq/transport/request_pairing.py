@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from msgspec import UNSET, Raw, Struct, UnsetType
 
-from raftq.errors import ProtocolError, RaftqError, error_of
+from raftq.errors import ProtocolError, RaftqError, error_of, is_definitive
 from raftq.wire.documents import ClaimRequest, ProblemDetails
 from raftq.wire.formats import MalformedError, decode, encode
 
@@ -95,7 +95,9 @@ class RequestPairing:
         except MalformedError:
             index, reply = 0, _Reply()
         except RaftqError as error:
-            if error._definitive:  # such as an invalid field, which concerns only one of the calls
+            if is_definitive(
+                error
+            ):  # such as an invalid field, which concerns only one of the calls
                 return {"modify": None, "claim": None}
             return {"modify": error, "claim": copy(error)}
         return {

@@ -28,7 +28,7 @@ from raftq.errors import (
 )
 from raftq.transport.blocking_connection import BlockingConnections
 from raftq.transport.connect_errors import connect_error_text
-from raftq.transport.credentials import Credentials
+from raftq.transport.credentials import Credentials, secret_of
 from raftq.transport.event_loop import enter_loop, monotonic, running_loop
 from raftq.transport.failure_detector import PONG_S, QUIET_S, FailureDetector
 from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
@@ -228,7 +228,7 @@ class TextChannel:
             Unavailable: an identity provider signed the token with a new key, which the node does not have yet.
         """
         try:
-            secret = self._credentials._secret()  # raises if a token file is unreadable or empty
+            secret = secret_of(self._credentials)  # raises if a token file is unreadable or empty
             if not secret:
                 return ""
             reply = await connection.authenticate(secret, self._connect_s)

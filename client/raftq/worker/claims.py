@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import OutcomeUnknown, RaftqError
+from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.model.tasks import Task
 
 # Short, because the caller may want other queues by now. Not 0: only a claim that waits is withdrawn when cancelled.
@@ -57,6 +57,6 @@ class Claims:
                 raise refusal from None
             raise
         except RaftqError as error:
-            if claim.key and not error._definitive:
+            if claim.key and not is_definitive(error):
                 self._unresolved = claim
             raise

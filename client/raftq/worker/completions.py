@@ -104,11 +104,17 @@ def _update_own_delete(delete: Task | Target | Delete, version: int) -> Target |
 
 def postpone(task: Task, snooze: Snooze, emits: list[Emit]) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
-    change = replace(_release_change(task, snooze.delay_ms), value=snooze._value)
+    change = _release_change(task, snooze.delay_ms)
     if isinstance(snooze, IncompatibleCode):
         # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
         err, is_unstarted = truncate(str(snooze)), task.claims == 1
-        change = replace(change, err=err, reason_code="incompatible", reset_claims=is_unstarted)
+        change = replace(
+            change,
+            value=snooze.value,
+            err=err,
+            reason_code="incompatible",
+            reset_claims=is_unstarted,
+        )
     return Completion(kind="released", modification=Modification(changes=[change], emits=emits))
 
 

@@ -1,10 +1,8 @@
 """The exceptions that a handler raises to control the outcome of its task. ``docs/reference/workers.md`` lists them.
 
-``IncompatibleCode`` is internal: only ``raftq.jobs`` raises it. ``only_error`` finds any of
+The subclasses of ``Reject`` and ``Snooze`` are internal: only jobs and workflows raise them. ``only_error`` finds any of
 these exceptions inside an exception group.
 """
-
-from msgspec import UNSET
 
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import Duration, duration_ms
@@ -31,9 +29,6 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
     It counts as a failure, and the message is stored as the task's error. ``stop_worker`` also stops the worker.
     """
 
-    _reason_code: ReasonCode = ""
-    """Set by raftq's own handlers, for ``Task.reason_code``."""
-
     def __init__(
         self, err: str = "", *, queue: str | None = None, stop_worker: bool = False
     ) -> None:
@@ -42,17 +37,23 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
         self.stop_worker = stop_worker
 
 
-class NoCompatibleCode(Reject):
+class CannotContinue(Reject):
+    """Dead-letters a task with a ``Task.reason_code``, which tells operators and the cluster what can revive it."""
+
+    def __init__(self, err: str, reason_code: ReasonCode) -> None:
+        super().__init__(err)
+        self.reason_code = reason_code
+
+
+class NoCompatibleCode(CannotContinue):
     """Dead-letters a job, even if it is a child. Its workflow must not fail and compensate because of a deploy."""
 
-    _reason_code: ReasonCode = "incompatible"
+    def __init__(self, err: str) -> None:
+        super().__init__(err, "incompatible")
 
 
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure."""
-
-    _value: object = UNSET
-    """A new value for the task, which ``raftq.jobs`` assigns before it raises. UNSET keeps the task's latest value."""
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(f"snooze: {delay}")
@@ -68,7 +69,7 @@ class IncompatibleCode(Snooze):
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
         Exception.__init__(self, err)  # not the message of Snooze
         self.delay_ms = delay_ms
-        self._value = value
+        self.value = value
 
 
 class StopWorker(Exception):  # noqa: N818 - control flow, not an error

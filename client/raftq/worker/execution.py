@@ -6,7 +6,7 @@ A run (:class:`TaskRun`) goes through these phases. It can skip some, for exampl
     working      the handler runs
     aborting     the lease is lost or the drain is over, and the handler has CANCEL_S to end
     committing   a ``Completion`` is sent; if it fails on another task or a doc, the run is "working" once more, with
-                 a dependency handler: the user's ``on_dependency``, or raftq's own ``Context._on_id_conflict``;
+                 a dependency handler: the user's ``on_dependency``, or raftq's own ``HandlerChannel.on_id_conflict``;
                  or with its ``fallback``
     finalized    it will commit nothing more
 
@@ -115,7 +115,7 @@ class TaskRun:
 
     def __init__(self, services: WorkerServices, task: Task, claimed_s: float) -> None:
         self.lease = services.leases.hold(task, claimed_s)
-        self.lease.context._new_stream = services.new_stream
+        self.lease.channel.new_stream = services.new_stream
         self._context_vars = services.contexts.new(task)
         self._log = TaskLog(task, self._context_vars)
         self.phase: Phase = "unstarted"
@@ -230,9 +230,11 @@ class TaskRun:
         context = self.lease.context
         if not function.is_async:
             self._call = InterruptibleCall()
-            context._call = self._call.run
+            self.lease.channel.call = self._call.run
         # raftq's own dependency handler has no timeout, because a job that has succeeded would then run again.
-        timeout_s = None if function is context._on_id_conflict else self._config.timeout_s
+        timeout_s = (
+            None if function is self.lease.channel.on_id_conflict else self._config.timeout_s
+        )
         if timeout_s is not None and (deadlines := self._services.deadlines):
             limit = Limit(context.task.id, context.task.claims, timeout_s)
             if function.is_async:
@@ -240,13 +242,15 @@ class TaskRun:
                     function, function=partial(deadlines.call_async, limit, function.function)
                 )
             else:
-                context._call = partial(deadlines.call_in_thread, limit, context._call)
+                self.lease.channel.call = partial(
+                    deadlines.call_in_thread, limit, self.lease.channel.call
+                )
         try:
             self._work = function.start(
                 self._services.threads,
                 context.task,
                 second_argument,
-                run_interruptibly=context._call,  # unused for an ``async def``
+                run_interruptibly=self.lease.channel.call,  # unused for an ``async def``
                 variables=self._context_vars,
                 name=f"{context.task.queue} {context.task.id}",
             )
@@ -293,7 +297,7 @@ class TaskRun:
         if self._work is None or self._work.done() or self._interrupted_by:
             return
         self._interrupted_by = cause
-        self.lease.context.lost._set()  # the handler's flag for any interruption, despite its name
+        self.lease.channel.stop()  # the handler's flag for any interruption, despite its name
         if self._handler.is_async:
             self._work.cancel(reason)
         else:
@@ -346,7 +350,7 @@ class TaskRun:
 
     def _commit_work(self, work: asyncio.Future[Any]) -> None:
         """Choose what to commit, by the table at the top of this module. The last branch includes the timeout."""
-        streams = self.lease.context._streams
+        streams = self.lease.channel.streams
         flushed = streams[0].own.close() if streams else None
         # The output precedes the commit.
         if flushed is not None and self.lease.end_reason != "lost":
@@ -377,21 +381,21 @@ class TaskRun:
 
     def _output_error(self) -> Exception | None:
         """Return why some of the handler's output was not stored. It has then not succeeded."""
-        streams = self.lease.context._streams
+        streams = self.lease.channel.streams
         return streams[0].own.error if streams else None
 
     def _kept_output(self) -> list[Emit]:
         """A job that snoozes after saving its progress continues from there, so its output stays valid."""
-        context = self.lease.context
-        is_kept = context._streams and context._has_progressed and not self._output_error()
-        return [context._streams[0].keep()] if is_kept else []
+        channel = self.lease.channel
+        is_kept = channel.streams and channel.has_progressed and not self._output_error()
+        return [channel.streams[0].keep()] if is_kept else []
 
     def _has_noticed_interruption(self) -> bool:
         """Return whether an interrupted handler may have skipped work, so that its result must not be committed.
 
         An ``async def`` handler always has, by a ``CancelledError``. A ``def`` handler has if it saw ``context.lost``.
         """
-        return self._handler.is_async or self.lease.context.lost._was_seen
+        return self._handler.is_async or self.lease.channel.was_stop_seen
 
     def _completion_of_result(self, work: asyncio.Future[Any]) -> Completion:
         """Return what to commit for the handler's result or exception. Raises a FatalWorkerError from the handler."""
@@ -508,7 +512,7 @@ class TaskRun:
         """
         policy, lease = self._config.policy, self.lease
         if self._has_given_up:
-            lease.written = lease.context._latest_value  # so that it is not sent again
+            lease.written = lease.channel.latest_value  # so that it is not sent again
             self._commit(policy.give_up_unchanged(lease.task, error))
         else:
             self._has_given_up = True
@@ -540,7 +544,7 @@ class TaskRun:
         """Call the dependency handler about the failed parts of the commit. If there is none, retry the task later."""
         on_dependency = self._services.on_dependency
         if all(part.part == "insert" for part in error.failed):  # ids of new tasks are taken
-            on_dependency = self.lease.context._on_id_conflict or on_dependency
+            on_dependency = self.lease.channel.on_id_conflict or on_dependency
         if on_dependency is None or self._has_called_on_dependency:
             self._commit(self._config.policy.retry_or_move(self.lease.task, error))
             return

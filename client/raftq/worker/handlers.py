@@ -2,7 +2,8 @@
 
 :class:`HandlerFunction` starts a handler, which can be ``async def`` or not, and takes one parameter or two.
 :class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`StopFlag`), and the
-handler sets new values for its task. :mod:`raftq.worker.leases` explains how these are written.
+handler sets new values for its task. Both are public views of a :class:`HandlerChannel`, which is the worker's side.
+:mod:`raftq.worker.leases` explains how the values are written.
 """
 
 import asyncio
@@ -28,45 +29,123 @@ HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 _USES_CONTEXT_CALL: Final = "uses_context_call"
 
 
-class StopFlag:
-    """Tells the threads of a handler that it should stop. Use it like a ``threading.Event``.
+class HandlerChannel:
+    """What a running handler and its worker tell each other. Any thread of the handler may use it.
 
-    A real ``Event`` has a lock. A thread that is interrupted right after acquiring that lock never releases it, and the
-    event loop would then block forever. So this class shares no lock: each waiting thread blocks on one of its own.
+    It shares no lock, not even that of a ``threading.Event``. A thread that is interrupted right after acquiring a lock
+    never releases it, and the event loop would then block forever. So each thread that waits blocks on a lock of its own.
     A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a timeout and wait forever.
     """
 
-    __slots__ = ("_is_set", "_waiting", "_was_seen")
+    __slots__ = (
+        "_is_stopped",
+        "_is_writer_woken",
+        "_task",
+        "_waiting",
+        "_wake_writer",
+        "call",
+        "has_progressed",
+        "latest_status",
+        "latest_value",
+        "new_stream",
+        "on_id_conflict",
+        "streams",
+        "was_stop_seen",
+    )
 
-    def __init__(self) -> None:
-        self._was_seen = False
-        """Whether the handler has seen the flag set. If so, it may have skipped part of its work."""
-        self._is_set = False
+    def __init__(self, task: Task, wake_writer: Callable[[], object] | None) -> None:
+        self._task = task
+        self._is_stopped = False
         self._waiting: list[Lock] = []
+        self.was_stop_seen = False
+        """Whether the handler has seen that it should stop. If so, it may have skipped part of its work."""
 
-    def is_set(self) -> bool:
-        """Return whether the handler should stop."""
-        is_set = self._is_set
-        if is_set:
-            self._was_seen = True
-        return is_set
+        # For handlers that raftq itself provides, such as the one that runs jobs.
+        self.on_id_conflict: HandlerFunction | None = None
+        """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist."""
+        self.call: Callable[..., Any] = call_directly
+        """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
 
-    def _set(self) -> None:
-        """Set the flag, and wake all waiting threads."""
-        self._is_set = True
+        The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
+        """
+        self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
+        self.streams: list[StreamWriter] = []  # see ``stream_writer``
+        self.has_progressed = False  # whether this run of a job has set its progress
+
+        # For the write loop in :mod:`raftq.worker.leases`.
+        self.latest_value: object = UNSET
+        self.latest_status: Mapping[str, Any] | None = None
+        self._wake_writer = wake_writer
+        self._is_writer_woken = False
+
+    def stop(self) -> None:
+        """Tell the handler to stop, and wake its waiting threads."""
+        self._is_stopped = True
         for wakeup in list(self._waiting):
             with suppress(RuntimeError):  # an earlier call has released it
                 wakeup.release()
 
-    def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the flag is set, or for ``timeout`` seconds. Return whether it is set."""
-        if timeout is None or timeout > 0:
+    def should_stop(self) -> bool:
+        """For the handler: return whether :meth:`stop` was called."""
+        is_stopped = self._is_stopped
+        if is_stopped:
+            self.was_stop_seen = True
+        return is_stopped
+
+    def wait_for_stop(self, timeout_s: float | None) -> None:
+        if timeout_s is None or timeout_s > 0:
             wakeup = Lock()
             wakeup.acquire()
             self._waiting.append(wakeup)
-            if not self._is_set:  # ``set`` may have run before this thread was in the list
-                wakeup.acquire(timeout=-1 if timeout is None else timeout)
+            if not self._is_stopped:  # ``stop`` may have run before this thread was in the list
+                wakeup.acquire(timeout=-1 if timeout_s is None else timeout_s)
             self._waiting.remove(wakeup)
+
+    def change_value(self, value: object) -> None:
+        self.latest_value = value
+        self._wake()
+
+    def change_status(self, fields: Mapping[str, Any]) -> None:
+        """For a workflow's runner: have these arguments of ``Task.change`` written like a value, but not by the commit."""
+        self.latest_status = fields
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._wake_writer is not None and not self._is_writer_woken:
+            self._is_writer_woken = True
+            self._wake_writer()
+
+    def value_to_write(self) -> object:
+        """For the writer: return the last value that was set, or UNSET. The next change wakes the writer again."""
+        self._is_writer_woken = False
+        return self.latest_value
+
+    def stream_writer(self) -> StreamWriter:
+        """Return the writer of the task's stream, which is created on demand.
+
+        If two threads create one at once, both use the first, so no lock is needed.
+        """
+        if not self.streams:
+            assert self.new_stream is not None
+            self.streams.append(self.new_stream(self._task))
+        return self.streams[0]
+
+
+class StopFlag:
+    """Tells the threads of a handler that it should stop. Use it like a ``threading.Event``."""
+
+    __slots__ = ("_channel",)
+
+    def __init__(self, channel: HandlerChannel) -> None:
+        self._channel = channel
+
+    def is_set(self) -> bool:
+        """Return whether the handler should stop."""
+        return self._channel.should_stop()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the flag is set, or for ``timeout`` seconds. Return whether it is set."""
+        self._channel.wait_for_stop(timeout)
         return self.is_set()
 
 
@@ -81,44 +160,13 @@ class Context:
     worker's ``drain`` time (default 20 s). To leave the task to another worker, it can raise ``raftq.Snooze(0)``.
     """
 
-    __slots__ = (
-        "_call",
-        "_has_progressed",
-        "_is_writer_woken",
-        "_latest_status",
-        "_latest_value",
-        "_new_stream",
-        "_on_id_conflict",
-        "_streams",
-        "_wake_writer",
-        "is_worker_stopping",
-        "lost",
-        "task",
-    )
+    __slots__ = ("_channel", "is_worker_stopping", "lost", "task")
 
     def __init__(self, task: Task, wake_writer: Callable[[], object] | None = None) -> None:
         self.task = task  # as it was claimed; renewals do not update it
-        self.lost: StopFlag = StopFlag()
+        self._channel = HandlerChannel(task, wake_writer)
+        self.lost: StopFlag = StopFlag(self._channel)
         self.is_worker_stopping = False
-
-        # For handlers that raftq itself provides, such as the one that runs jobs.
-        self._on_id_conflict: HandlerFunction | None = None
-        """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist."""
-        self._call: Callable[..., Any] = call_directly
-        """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
-
-        The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
-        """
-
-        self._new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
-        self._streams: list[StreamWriter] = []  # see ``_stream_writer``
-        self._has_progressed = False  # whether this run of a job has set its progress
-
-        # The last value passed to ``change_value``, for the write loop in :mod:`raftq.worker.leases`.
-        self._latest_value: object = UNSET
-        self._latest_status: Mapping[str, Any] | None = None  # likewise for ``change_status``
-        self._wake_writer = wake_writer
-        self._is_writer_woken = False
 
     def change_value(self, value: object) -> None:
         """Set a new value for the task while the handler runs. You can call it from any thread, as often as you like.
@@ -126,33 +174,12 @@ class Context:
         The worker writes the latest value at most once a second, and the next attempt gets the last one. The value must
         be JSON. While the node is full, a value that has grown by over 400 bytes since the last write has to wait.
         """
-        self._latest_value = value
-        self._wake()
+        self._channel.change_value(value)
 
-    def _change_status(self, fields: Mapping[str, Any]) -> None:
-        """For a workflow's runner: have these arguments of ``Task.change`` written like a value, but not by the commit."""
-        self._latest_status = fields
-        self._wake()
 
-    def _wake(self) -> None:
-        if self._wake_writer is not None and not self._is_writer_woken:
-            self._is_writer_woken = True
-            self._wake_writer()
-
-    def _stream_writer(self) -> StreamWriter:
-        """For raftq's own handlers: return the writer of the task's stream, which is created on demand.
-
-        If two threads create one at once, both use the first, so no lock is needed.
-        """
-        if not self._streams:
-            assert self._new_stream is not None
-            self._streams.append(self._new_stream(self.task))
-        return self._streams[0]
-
-    def _value_to_write(self) -> object:
-        """For the writer: return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""
-        self._is_writer_woken = False
-        return self._latest_value
+def channel_of(context: Context) -> HandlerChannel:
+    """Return the worker's side of a context."""
+    return context._channel  # noqa: SLF001 - the accessor
 
 
 Result: TypeAlias = Modification | None
@@ -189,7 +216,7 @@ class HandlerFunction:
         Args:
             threads: where a ``def`` function runs.
             arguments: the task, and the :class:`Context` or the error of the commit.
-            run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``Context._call``.
+            run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``HandlerChannel.call``.
             variables: the context variables with which the function runs.
             name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """
@@ -211,7 +238,7 @@ async def _catch_system_exit(work: Awaitable[Any]) -> Any:
 
 
 def uses_context_call(handler: HandlerT) -> HandlerT:
-    """Mark a handler that runs the user's function through ``context.call``, so that only that call is interrupted."""
+    """Mark a handler that runs the user's function through ``HandlerChannel.call``, so that only that call is interrupted."""
     setattr(handler, _USES_CONTEXT_CALL, True)
     return handler
 

@@ -42,7 +42,7 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.wire.documents import Lost
 from raftq.worker.alarm import Alarm
-from raftq.worker.handlers import Context
+from raftq.worker.handlers import Context, channel_of
 from raftq.worker.stats import WorkerStats
 
 T = TypeVar("T")
@@ -77,6 +77,7 @@ class Lease:
     """One claimed task. ``task`` is its newest version. ``end_reason`` says why its handler must stop early."""
 
     __slots__ = (
+        "channel",
         "context",
         "end_reason",
         "expires_at",
@@ -97,6 +98,7 @@ class Lease:
     def __init__(self, task: Task, now: float, wake_writer: Callable[[], object]) -> None:
         self.task = task
         self.context = Context(task, wake_writer)
+        self.channel = channel_of(self.context)
         self.end_reason: EndReason | None = None
 
         # The length of the lease at the claim or the last renewal, and times by the worker's monotonic clock.
@@ -125,7 +127,7 @@ class Lease:
         """Tell the handler to stop early. Only the first call has an effect."""
         if self.end_reason is None:
             self.end_reason = end_reason
-            self.context.lost._set()
+            self.channel.stop()
             if self.on_end is not None:
                 self.on_end()
 
@@ -152,12 +154,12 @@ class Lease:
 
     def unwritten_value(self) -> object:
         """Return the handler's value that still has to be written, or UNSET if there is none."""
-        value = self.context._latest_value
+        value = self.channel.latest_value
         return UNSET if value is self.written or self.is_replaced else value
 
     def has_unwritten(self) -> bool:
         """Return whether the handler has set a value or a status that still has to be written."""
-        has_status = self.context._latest_status is not self.written_status and not self.is_replaced
+        has_status = self.channel.latest_status is not self.written_status and not self.is_replaced
         return has_status or self.unwritten_value() is not UNSET
 
 
@@ -631,7 +633,7 @@ class ValueWrites:
 
 
 def _write_of(lease: Lease) -> _Write:
-    value, status = lease.context._value_to_write(), lease.context._latest_status
+    value, status = lease.channel.value_to_write(), lease.channel.latest_status
     # The task keeps its expired leases, because a handler that reports progress can still crash the process.
     kept = lease.task.expired_leases or None
     change = lease.task.change(

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import OutcomeUnknown, RaftqError
+from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.transport.event_loop import enter_loop
@@ -44,8 +44,8 @@ async def retry_until_resolved(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
-                if (
-                    key and not error._definitive
+                if key and not is_definitive(
+                    error
                 ):  # the error says nothing about the earlier attempt
                     detail = f"it is not known whether the call was applied: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error

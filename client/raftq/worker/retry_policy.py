@@ -21,7 +21,7 @@ from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
 from raftq.worker.completions import DONE, Completion, with_lists
 from raftq.worker.error_text import format_error, truncate
-from raftq.worker.exceptions import Reject, RetryError
+from raftq.worker.exceptions import CannotContinue, Reject, RetryError
 
 _log = logging.getLogger("raftq.worker")
 
@@ -146,8 +146,8 @@ class RetryPolicy:
         change = task.change(queue=queue, delay=0, attempt=attempt, err=err, value=value)
         if self.failed_result is not None and error is not None:
             change = replace(change, result=self.failed_result(task, error))
-        if isinstance(error, Reject):
-            change = replace(change, reason_code=error._reason_code)
+        if isinstance(error, CannotContinue):
+            change = replace(change, reason_code=error.reason_code)
         modification = Modification(changes=[change])
         return Completion(
             kind="moved", modification=modification, stop_worker=stop_worker, error=error

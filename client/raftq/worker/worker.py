@@ -20,8 +20,15 @@ from functools import cached_property, partial
 from typing import Any, Final, Literal, NoReturn, TypeVar
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
-from raftq.errors import ConnectionLost, InvalidRequest, MisuseError, RaftqError, Unavailable
+from raftq.client.sync_client import Client, bridge_of
+from raftq.errors import (
+    ConnectionLost,
+    InvalidRequest,
+    MisuseError,
+    RaftqError,
+    Unavailable,
+    is_definitive,
+)
 from raftq.model.tasks import Task
 from raftq.platforms import IS_POSIX, NOT_ON_WINDOWS
 from raftq.transport.backoff import Backoff
@@ -75,6 +82,81 @@ CLOSE_S: Final = 5.0  # how long cancelled asyncio tasks have to clean up, e.g. 
 _log = logging.getLogger("raftq.worker")
 
 
+class WorkerControl:
+    """How jobs and a supervisor set up a :class:`Worker` before it runs, and watch it afterwards."""
+
+    def __init__(self, queues: tuple[str, ...], policy: RetryPolicy, slots: Slots) -> None:
+        self._queues = queues
+        self._policy = policy
+        self._slots = slots
+        self.configs: dict[str, QueueConfig] = {}  # from ``handle``, or the worker's defaults
+        self.on_start: Callable[[AsyncClient], Awaitable[None]] | None = None
+        """Awaited before the first claim, and again after each failed claim."""
+        self.background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
+        """Starts with the worker, and is cancelled when it stops."""
+        self.on_blocked: Callable[[], None] | None = None
+        """A supervisor's hook that replaces this process, because one of its functions cannot be interrupted."""
+        self.deadlines: Deadlines | None = None  # shared with a supervisor
+
+        # Set by the worker.
+        self.services: WorkerServices  # what the runs share, once the worker serves
+        self.isolation: Isolation | None = None  # once the worker claims
+        self.is_blocked = False  # whether ``on_blocked`` was called
+        self.is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
+
+    @property
+    def active_runs(self) -> list[TaskRun]:
+        """The runs of the tasks that the worker has claimed and not finished. Thread-safe."""
+        return list(self._slots.runs)
+
+    def handle(  # noqa: PLR0913 - the options of a queue, each with a default
+        self,
+        queue: str,
+        handler: Handler,
+        *,
+        attempts: int | None = None,
+        backoff: Duration | None = None,
+        retry_on: tuple[type[BaseException], ...] = (BaseException,),
+        timeout: Duration | None = None,
+        retry_if: Callable[[BaseException], bool] | None = None,
+        failed_value: Callable[[Task], object] | None = None,
+        replacement: Callable[[Task], Replacement | None] | None = None,
+        failed_result: Callable[[Task, BaseException], object] | None = None,
+    ) -> None:
+        """Give one of the worker's queues its own handler and retry policy. Call this before the worker runs.
+
+        ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
+        not in ``retry_on`` moves the task to the dead-letter queue at once.
+
+        The last four arguments are hooks for jobs, and must not raise. ``retry_if`` narrows ``retry_on``.
+        ``failed_value`` returns the value to store in a failed task.
+        ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
+        ``failed_result`` returns the ``result`` of a move to the dead-letter queue, for the task's parent.
+
+        Raises:
+            InvalidRequest: ``queue`` is not one of the queues of the worker.
+        """
+        if queue not in self._queues:
+            raise InvalidRequest(
+                f"the worker does not serve {queue!r}; its queues are {', '.join(self._queues)}"
+            )
+        overrides = {
+            "attempts": attempts,
+            "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
+            "retry_if": retry_if,
+            "failed_value": failed_value,
+            "failed_result": failed_result,
+        }
+        given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}
+        policy = replace(self._policy, retry_on=retry_on, **given)
+        self.configs[queue] = QueueConfig(
+            handler=wrap_handler(handler),
+            policy=policy,
+            timeout_s=None if timeout is None else duration_s(timeout),
+            replacement=replacement,
+        )
+
+
 class Worker:
     """Runs a function for each task of some queues.
 
@@ -110,19 +192,7 @@ class Worker:
         clock: the time source for leases and backoffs, for tests.
     """
 
-    _is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
     _last_error: RaftqError | None = None  # why the last claim failed, if it did
-    _services: WorkerServices
-    """What the runs share, once the worker serves. For raftq's own handlers."""
-    _on_start: Callable[[AsyncClient], Awaitable[None]] | None = None
-    """An optional hook, which is awaited before the first claim and again after each failed claim."""
-    _background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
-    """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
-    _on_blocked: Callable[[], None] | None = None
-    """A supervisor's hook that replaces this process, because one of its functions cannot be interrupted."""
-    _is_blocked = False  # whether that hook was called
-    _deadlines: Deadlines | None = None  # shared with a supervisor
-    _isolation: Isolation | None = None  # once the worker claims
 
     def __init__(  # noqa: PLR0913 - options with defaults; callers name what they need
         self,
@@ -160,9 +230,6 @@ class Worker:
             backoff=Backoff(duration_s(backoff), MAX_RETRY_S),
             dead_letter_queue=dead_letter_queue_of(dead_letter_queue),
         )
-        self._configs: dict[
-            str, QueueConfig
-        ] = {}  # by queue: from ``handle``, or the defaults above
         # Stopping. Other threads set these events through the loop.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop_claiming = asyncio.Event()  # ``stop_when_done``: handlers finish at their pace
@@ -172,6 +239,7 @@ class Worker:
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
         self._slots = Slots(concurrency)
+        self._control = WorkerControl(queues, self._policy, self._slots)
         self._is_full = asyncio.Event()  # set while the worker cannot take another task
         self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
@@ -179,53 +247,6 @@ class Worker:
         """Decorator that sets the handler for the worker's tasks."""
         self._handler = wrap_handler(function)
         return function
-
-    def _handle(  # noqa: PLR0913 - the options of a queue, each with a default
-        self,
-        queue: str,
-        handler: Handler,
-        *,
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        retry_on: tuple[type[BaseException], ...] = (BaseException,),
-        timeout: Duration | None = None,
-        retry_if: Callable[[BaseException], bool] | None = None,
-        failed_value: Callable[[Task], object] | None = None,
-        replacement: Callable[[Task], Replacement | None] | None = None,
-        failed_result: Callable[[Task, BaseException], object] | None = None,
-    ) -> None:
-        """Give one of the worker's queues its own handler and retry policy. Call this before the worker runs.
-
-        ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
-        not in ``retry_on`` moves the task to the dead-letter queue at once.
-
-        The last four arguments are hooks for jobs, and must not raise. ``retry_if`` narrows ``retry_on``.
-        ``failed_value`` returns the value to store in a failed task.
-        ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
-        ``failed_result`` returns the ``result`` of a move to the dead-letter queue, for the task's parent.
-
-        Raises:
-            InvalidRequest: ``queue`` is not one of the queues that were passed to the constructor.
-        """
-        if queue not in self.queues:
-            raise InvalidRequest(
-                f"the worker does not serve {queue!r}; its queues are {', '.join(self.queues)}"
-            )
-        overrides = {
-            "attempts": attempts,
-            "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
-            "retry_if": retry_if,
-            "failed_value": failed_value,
-            "failed_result": failed_result,
-        }
-        given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}
-        policy = replace(self._policy, retry_on=retry_on, **given)
-        self._configs[queue] = QueueConfig(
-            handler=wrap_handler(handler),
-            policy=policy,
-            timeout_s=None if timeout is None else duration_s(timeout),
-            replacement=replacement,
-        )
 
     def run(self, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         """Work until stopped, in a new event loop. ``loop_factory`` is passed to ``asyncio.Runner``.
@@ -250,7 +271,7 @@ class Worker:
                 with logging_to_stderr():
                     runner.run(self._serve_with_signals())
             finally:
-                close_loop(runner, is_blocked=self._is_blocked)
+                close_loop(runner, is_blocked=self._control.is_blocked)
 
     def stop(self) -> None:
         """Stop: running handlers have ``drain`` to finish. You can call it from any thread."""
@@ -271,23 +292,18 @@ class Worker:
         """For raftq's own handlers: callbacks that run when the worker has stopped."""
         return ExitStack()
 
-    @property
-    def _active_runs(self) -> list[TaskRun]:
-        """The runs of the tasks that the worker has claimed and not finished. Thread-safe."""
-        return list(self._slots.runs)
-
     async def serve(self) -> None:
         """Work until stopped, in the running event loop. Raises the same errors as :meth:`run`.
 
         Cancelling this coroutine has the same effect as :meth:`stop_now`.
         """
-        if self._handler is None and set(self.queues) - self._configs.keys():
+        if self._handler is None and set(self.queues) - self._control.configs.keys():
             raise InvalidRequest("a worker needs a handler")
         if self.state != "new":
             raise InvalidRequest("a worker can run only once; create a new one")
         self._loop = asyncio.get_running_loop()
-        if self._deadlines is not None:
-            self._deadlines.install(self._loop)
+        if self._control.deadlines is not None:
+            self._control.deadlines.install(self._loop)
         source = self._client
         async with AsyncExitStack() as stack:
             if isinstance(source, AsyncClient):
@@ -297,7 +313,7 @@ class Worker:
             stack.enter_context(self.cleanups)
             threads = DaemonThreads()
             stack.callback(threads.stop)
-            services = self._services = self._create_services(client, threads)
+            services = self._control.services = self._create_services(client, threads)
             if not isinstance(source, AsyncClient):
                 open_second = partial(_open_client, source, client.claimant)
                 fallback = FallbackRenewer(services.leases, self._lease_s, open_second)
@@ -313,10 +329,10 @@ class Worker:
     # --- internals ----------------------------------------------------------------------------
 
     def _config_of(self, queue: str) -> QueueConfig:
-        config = self._configs.get(queue)
+        config = self._control.configs.get(queue)
         if config is None:
             assert self._handler is not None
-            config = self._configs[queue] = QueueConfig(
+            config = self._control.configs[queue] = QueueConfig(
                 handler=self._handler, policy=self._policy, timeout_s=self._timeout_s
             )
         return config
@@ -337,7 +353,7 @@ class Worker:
             clock=clock,
             done_log=DoneLog(clock),
             contexts=TaskContexts(),
-            deadlines=self._deadlines,
+            deadlines=self._control.deadlines,
             config=self._config_of,
             on_dependency=self._on_dependency,
             notify=self._slots.notify,
@@ -358,8 +374,8 @@ class Worker:
             claiming = [group.create_task(claims), group.create_task(presence)]
             # These loops keep running during the drain.
             loops = [services.leases.run(), log_outages(client, self._mark_authenticated)]
-            if self._background is not None:
-                loops.append(self._background(client, clock))
+            if self._control.background is not None:
+                loops.append(self._control.background(client, clock))
             loop_tasks = [group.create_task(loop) for loop in loops]
             try:
                 await self._stop_claiming.wait()
@@ -393,8 +409,8 @@ class Worker:
         """Claim whenever there is capacity, and retry failed claims. Return after ``max_tasks`` or a fatal error."""
         failures = 0
         self.state = "running"
-        start_hook = self._on_start
-        isolation = self._isolation = Isolation(self._slots, services)
+        start_hook = self._control.on_start
+        isolation = self._control.isolation = Isolation(self._slots, services)
         claims = Claims(services.client, self._lease_s, WAIT_S)
         while True:
             capacity = self._slots.capacity()
@@ -415,7 +431,7 @@ class Worker:
                 self._on_claim_error(error)
                 if self._is_fatal(error):
                     return
-                start_hook = self._on_start  # the cluster may come back without its data
+                start_hook = self._control.on_start  # the cluster may come back without its data
                 await services.clock.sleep(RECONNECT.delay_s(failures))
                 failures += 1
                 continue
@@ -444,7 +460,7 @@ class Worker:
             return not (self._is_authenticated or self._has_claimed)
         if error.code == "forbidden":
             return not self._has_claimed
-        return error._definitive or error.code == "misuse"
+        return is_definitive(error) or error.code == "misuse"
 
     def _on_claim_error(self, error: RaftqError) -> None:
         self.stats.failed_claims += 1
@@ -461,13 +477,13 @@ class Worker:
             "%s is blocked: it was interrupted, but waits for something outside of Python, catches every exception,"
             " or takes long to clean up"
         )
-        if self._on_blocked is None:
+        if self._control.on_blocked is None:
             advice = "Only a restart can end it. With raftq work --processes 1, that is automatic"
             _log.error("%s. %s", text % function, advice)
         else:
             _log.warning(text, function)
-            self._is_blocked = True
-            self._on_blocked()
+            self._control.is_blocked = True
+            self._control.on_blocked()
 
     def _stop_after(self, error: Exception | None) -> None:
         """Stop the worker. ``serve`` then raises the first error that was given here, if any."""
@@ -483,7 +499,7 @@ class Worker:
         for run in self._slots.runs:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
-        unfinished = list(self._active_runs)
+        unfinished = list(self._control.active_runs)
         for run in unfinished:
             if run.phase == "finalized":
                 run.abandon()  # only its handler still runs: stop waiting for it
@@ -497,7 +513,7 @@ class Worker:
         finally:
             services.children_ended.set()
         await self._wait_for_runs(services.clock.sleep(GRACE_S))
-        for run in self._active_runs:
+        for run in self._control.active_runs:
             if run.phase != "finalized":
                 _log.warning(
                     "no node has acknowledged the commit of task %s: it runs again when its lease expires",
@@ -528,10 +544,10 @@ class Worker:
 
     def _on_stop_signal(self) -> None:
         # Only a second signal ends the drain. The supervisor may have called ``stop`` just before the first arrives.
-        if self._is_interrupted:
+        if self._control.is_interrupted:
             self.stop_now()
         else:
-            self._is_interrupted = True
+            self._control.is_interrupted = True
             self.stop()
 
     def _from_any_thread(self, action: Callable[[], Any]) -> None:
@@ -539,6 +555,11 @@ class Worker:
             action()
         elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(action)
+
+
+def control_of(worker: Worker) -> WorkerControl:
+    """Return the hooks and the internal state of a worker."""
+    return worker._control  # noqa: SLF001 - the accessor
 
 
 def _check_arguments(queues: tuple[str, ...], concurrency: int) -> None:
@@ -550,7 +571,7 @@ def _check_arguments(queues: tuple[str, ...], concurrency: int) -> None:
 
 def _open_client(source: str | Client | None, claimant: str = "") -> AsyncClient:
     """Create a client for the running event loop. If ``claimant`` is given, it replaces the client's name."""
-    client = source._open_async() if isinstance(source, Client) else AsyncClient(source)
+    client = bridge_of(source).open_async() if isinstance(source, Client) else AsyncClient(source)
     client.claimant = claimant or client.claimant
     return client
 

@@ -13,8 +13,9 @@ import msgspec
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
 from raftq.jobs import job_state
-from raftq.jobs.definition import JobDefinition
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.enqueue import never_duplicate
+from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire.journal import entries as wire
@@ -61,7 +62,7 @@ async def cancel(client: AsyncClient, command: Command) -> None:
     """Cancel the task of an open command. Its outcome then closes the command."""
     call: ChildCall = command.action
     child = call.function.job(id=command.row.child)
-    await through_outages(client, partial(child._cancel_with, client))
+    await through_outages(client, partial(ref_of(child).cancel, client))
 
 
 def event_of(outcome: LogRecord, command: Command) -> wire.Event:
@@ -85,8 +86,8 @@ def event_of(outcome: LogRecord, command: Command) -> wire.Event:
         if result.omitted:
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
         done = wire.Done(number, to_raw(result.value), result.zones, ran)
-        if function._config.is_external or not result.began:
-            function._arguments.decode_result(msgspec.json.decode(done.result), done.zones)
+        if spec_of(function).config.is_external or not result.began:
+            spec_of(function).arguments.decode_result(msgspec.json.decode(done.result), done.zones)
     except RaftqError as refusal:
         problem: Exception = refusal
     except (msgspec.MsgspecError, RecursionError) as reason:

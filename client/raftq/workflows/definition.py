@@ -11,14 +11,15 @@ import msgspec
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.calls import in_workflow_body
+from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.config import JobConfig, refuse_options
-from raftq.jobs.definition import JobApp, inline_runner
+from raftq.jobs.definition import JobApp, JobSpec, inline_runner, spec_of
 from raftq.jobs.dependencies import is_job, referred_job
-from raftq.jobs.functions import JobFunction
+from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handler import Middleware
-from raftq.jobs.handles import Job
+from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.model.history import WorkflowPage
 from raftq.model.tasks import Insert, Task
@@ -27,10 +28,10 @@ from raftq.wire.workflows import WorkflowState
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context, is_async_function
 from raftq.worker.signatures import annotations_of, signature_of
-from raftq.worker.worker import Worker
+from raftq.worker.worker import Worker, control_of
 from raftq.workflows.compatibility import CodeChanged, refuse_started_job
 from raftq.workflows.determinism import warn_about_nondeterminism
-from raftq.workflows.flow import AsyncFlow, running_flow
+from raftq.workflows.flow import AsyncFlow, RunningBody, running_body
 from raftq.workflows.handles import WorkflowHandle
 from raftq.workflows.machine import WorkflowMachine
 from raftq.workflows.replay_cache import ReplayCache
@@ -53,7 +54,6 @@ class Workflow(JobFunction[P, R_co]):
         timeout_ms: when a workflow is cancelled, from its start; 0 means never.
     """
 
-    _is_workflow = True
     _handle_class = WorkflowHandle
 
     def __init__(
@@ -67,10 +67,9 @@ class Workflow(JobFunction[P, R_co]):
         stand_in = _without_flow(function)
         super().__init__(app, stand_in, queue, config)
         self.function = function
-        self._arguments.check_result()
-        self._timeout_ms = timeout_ms
-        self._as_job = JobFunction[..., Any](app, stand_in, queue, config)  # for ``referred_job``
-        self._was_inspected = False
+        self._spec.arguments.check_result()
+        as_job = JobFunction[..., Any](app, stand_in, queue, config)
+        self._spec = WorkflowSpec(self, as_job, timeout_ms)
 
     def __repr__(self) -> str:
         return f"Workflow({self.queue!r})"
@@ -83,13 +82,6 @@ class Workflow(JobFunction[P, R_co]):
 
         def job(self, key: str | None = None, *, id: str | None = None) -> WorkflowHandle[R_co]: ...  # noqa: A002
 
-    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
-        if inline_runner(self.app) is not None:
-            raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
-        job, insert = super()._prepare(args, kwargs)
-        to_raw(insert.value)  # refuses arguments that the journal could not store
-        return job, insert if job.is_rerun else replace(insert, if_key_exists="keep")
-
     def with_start(self, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowHandle[R_co]:
         """Return a handle for the ``key`` in :meth:`options`, which starts the workflow on demand. Sends no request.
 
@@ -99,13 +91,15 @@ class Workflow(JobFunction[P, R_co]):
         Raises:
             TypeError: there is no ``key``, an argument is a job, or you gave ``rerun``, ``at``, ``after`` or ``connection``.
         """
-        unsupported = filter(self._has_option, ("rerun", "at_ms", "after", "connection"))
+        unsupported = [
+            it for it in ("rerun", "at_ms", "after", "connection") if it in self._options
+        ]
         refuse_options(unsupported, "with_start", "call enqueue(…) first")
-        job, insert = self._prepare(args, kwargs)
+        job, insert = prepare(self, args, kwargs)
         if not job.key or insert.after:
             raise TypeError("with_start needs options(key=…), and takes no jobs as arguments")
         handle = self.job(job.key)
-        handle._start, handle.is_new = (job, insert), False
+        ref_of(handle).start, handle.is_new = (job, insert), False
         return handle
 
     async def alist(
@@ -120,7 +114,9 @@ class Workflow(JobFunction[P, R_co]):
     ) -> WorkflowPage:
         """The same as :meth:`list`, for ``async`` programs."""
         filters = {"state": state, "group": str(group), "key_prefix": key_prefix, "signal": signal}
-        return await self.app.client._arun(self._listing(limit=limit, cursor=cursor, **filters))
+        return await bridge_of(self.app.client).arun(
+            self._listing(limit=limit, cursor=cursor, **filters)
+        )
 
     def list(
         self,
@@ -137,18 +133,46 @@ class Workflow(JobFunction[P, R_co]):
         ``job(id=…)`` returns the handle of one that is not ``archived``.
         """
         filters = {"state": state, "group": str(group), "key_prefix": key_prefix, "signal": signal}
-        return self.app.client._run(self._listing(limit=limit, cursor=cursor, **filters))
+        return bridge_of(self.app.client).run(self._listing(limit=limit, cursor=cursor, **filters))
 
     def _listing(self, **fields: Any) -> Callable[[AsyncClient], Coroutine[Any, Any, WorkflowPage]]:
         return lambda client: client.workflows(self.queue, **fields)
 
-    # --- running --------------------------------------------------------------------------------
 
-    def _register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
+class WorkflowSpec(JobSpec):
+    """Runs the body of a workflow function: on a worker, or to check a journal.
+
+    Args:
+        workflow: the function.
+        as_job: a job function with its queue and its parameters but the flow, for the jobs among its arguments.
+        timeout_ms: as for :class:`Workflow`.
+    """
+
+    is_workflow = True
+
+    def __init__(
+        self, workflow: Workflow[..., Any], as_job: JobFunction[..., Any], timeout_ms: int
+    ) -> None:
+        super().__init__(spec_of(as_job).config, spec_of(as_job).arguments)
+        self._workflow = workflow
+        self._as_job = as_job
+        self._timeout_ms = timeout_ms
+        self._was_inspected = False
+
+    def final_insert(self, insert: Insert) -> Insert:
+        """Return an insert that replaces no failed workflow, which may have to be requeued, unless it is a rerun."""
+        if inline_runner(self._workflow.app) is not None:
+            raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
+        to_raw(insert.value)  # refuses arguments that the journal could not store
+        is_rerun = insert.if_key_exists == "replace"
+        return insert if is_rerun else replace(insert, if_key_exists="keep")
+
+    def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
+        """Make a worker run the workflows of this function."""
         self._inspect_once()
         program = Program(
-            function=self,
-            body=self._body,
+            function=self._workflow,
+            body=self.body,
             middlewares=middlewares,
             timeout_ms=self._timeout_ms,
             cache=ReplayCache(),
@@ -156,14 +180,14 @@ class Workflow(JobFunction[P, R_co]):
         worker.cleanups.callback(program.cache.clear)
 
         async def run(task: Task, context: Context) -> Any:
-            return await Runner(program, worker._services, task, context).run()
+            return await Runner(program, control_of(worker).services, task, context).run()
 
-        worker._handle(
-            self.queue,
+        control_of(worker).handle(
+            self._workflow.queue,
             run,
             # Only until its first entry. A later cancellation is an inbox message.
             replacement=partial(
-                held_jobs.replacement, queue=self.queue, keep_ms=self._config.keep_ms
+                held_jobs.replacement, queue=self._workflow.queue, keep_ms=self.config.keep_ms
             ),
             failed_result=results.of_failure,
         )
@@ -171,9 +195,9 @@ class Workflow(JobFunction[P, R_co]):
     def _inspect_once(self) -> None:
         if not self._was_inspected:
             self._was_inspected = True
-            warn_about_nondeterminism(self.function)
+            warn_about_nondeterminism(self._workflow.function)
 
-    def _body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
+    def body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
         """Decode the arguments, and return a function that begins the body. Raises CodeChanged."""
         parents = deepcopy(start.parents)  # the body may change them before the event is stored
 
@@ -183,7 +207,7 @@ class Workflow(JobFunction[P, R_co]):
             return decode_custom(type_, value)
 
         try:
-            args, kwargs = self._arguments.decode(msgspec.json.decode(start.arguments), decode)
+            args, kwargs = self.arguments.decode(msgspec.json.decode(start.arguments), decode)
         except (TypeError, Reject) as error:
             if isinstance(error, Reject) and not machine.is_replaying:
                 raise
@@ -191,13 +215,14 @@ class Workflow(JobFunction[P, R_co]):
 
         async def begin() -> dict[str, Any]:
             in_workflow_body.set(True)
-            if is_async_function(self.function):
-                running_flow.set(AsyncFlow(machine, self))
-                result = await self.function(running_flow.get(), *args, **kwargs)
+            if is_async_function(self._workflow.function):
+                async_flow = AsyncFlow(machine, self._workflow)
+                running_body.set(RunningBody(async_flow, machine, self.config))
+                result = await self._workflow.function(async_flow, *args, **kwargs)
             else:
                 thread = BodyThread(machine)
-                flow = Flow(machine, self, thread)
-                result = await thread.run(partial(self.function, flow, *args, **kwargs))
+                flow = Flow(machine, self._workflow, thread)
+                result = await thread.run(partial(self._workflow.function, flow, *args, **kwargs))
             return self._encode_result(result)
 
         return begin
@@ -205,24 +230,24 @@ class Workflow(JobFunction[P, R_co]):
     def _encode_result(self, result: object) -> dict[str, Any]:
         """Return the header fields of a result. This is part of the body, so that a failure runs the undos."""
         try:
-            fields = job_state.with_result(self._arguments, result)
+            fields = job_state.with_result(self.arguments, result)
             to_raw(fields)
         except (TypeError, RaftqError) as error:
             error.add_note("the workflow has run, but its result cannot be stored")
             raise
         return fields
 
-    def _check_journal(self, entries: Sequence[wire.JournalEntry], task: Task) -> Sequence[str]:
+    def check_journal(self, entries: Sequence[wire.JournalEntry], task: Task) -> Sequence[str]:
         """Return the ids of the failed children that this code would resume. Raise CodeChanged if it could not continue."""
         self._inspect_once()
-        machine = WorkflowMachine(self._body, task.id, task.key)
+        machine = WorkflowMachine(self.body, task.id, task.key)
         try:
             machine.replay(entries)
             if not machine.has_started():
                 refuse_started_job(task)
             # The jobs among the arguments may not have ended yet.
             if not machine.has_started() and job_state.JOBS not in job_state.header_of(task):
-                self._body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
+                self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
             return [command.resumes for command in machine.pending if command.resumes]
         finally:
             machine.close()

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy, deepcopy
@@ -28,8 +28,10 @@ from uuid import UUID
 import msgspec
 
 from raftq.errors import MisuseError
-from raftq.jobs.config import exceptions_of, refuse_options
-from raftq.jobs.functions import JobFunction
+from raftq.jobs.config import JobConfig, exceptions_of, refuse_options
+from raftq.jobs.definition import options_of, spec_of
+from raftq.jobs.functions import JobFunction, prepare
+from raftq.jobs.handles import ref_of
 from raftq.jobs.job_state import with_header
 from raftq.jobs.progress import read_only
 from raftq.jobs.serialization.arguments import encode
@@ -43,7 +45,7 @@ from raftq.workflows.attempts import StepCall
 from raftq.workflows.loop import OrderedTask
 from raftq.workflows.machine import Command, Decode, Restart, WorkflowMachine
 from raftq.workflows.map_budget import MapBudget
-from raftq.workflows.updates import Signal, UpdateRequest, signal_of
+from raftq.workflows.updates import Signal, UpdateRequest, signal_of, types_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -65,6 +67,17 @@ class ChildCall(NamedTuple):
     insert: Insert
 
 
+class StepOptions(NamedTuple):
+    """The arguments of ``flow.options``."""
+
+    overrides: Mapping[str, Any] = {}  # fields of ``JobConfig``
+    name: str = ""
+    undo: Callable[[Any], object] | None = None
+
+
+NO_OPTIONS: Final = StepOptions()
+
+
 class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
     """Also silent while ``finally`` blocks run because the workflow leaves its worker."""
 
@@ -83,12 +96,15 @@ class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
 class BaseFlow:
     """What :class:`AsyncFlow` and :class:`~raftq.Flow` share: the calls that never wait."""
 
-    def __init__(self, machine: WorkflowMachine, workflow: JobFunction[..., Any]) -> None:
+    def __init__(
+        self,
+        machine: WorkflowMachine,
+        workflow: JobFunction[..., Any],
+        options: StepOptions = NO_OPTIONS,
+    ) -> None:
         self._machine = machine
         self._workflow = workflow
-        self._overrides: dict[str, Any] = {}  # fields of ``JobConfig``
-        self._name = ""
-        self._undo: Callable[[Any], object] | None = None
+        self._options = options
 
     def options(
         self,
@@ -122,11 +138,10 @@ class BaseFlow:
             "retry_on": None if retry_on is None else exceptions_of(retry_on),
             "retry_if": retry_if,
         }
+        old = self._options
+        overrides = {**old.overrides, **{k: v for k, v in given.items() if v is not None}}
         other = copy(self)
-        other._overrides = self._overrides | {
-            k: v for k, v in given.items() if v is not None
-        }  # a copy
-        other._name, other._undo = name or self._name, undo or self._undo  # a copy
+        vars(other).update(_options=StepOptions(overrides, name or old.name, undo or old.undo))
         return other
 
     @property
@@ -224,7 +239,7 @@ class BaseFlow:
         The body's other tasks and its timers are cancelled. Steps and children that it has not awaited run to their end
         first, and no signal is read meanwhile. Start work that may take long with ``enqueue``.
         """
-        _, insert = self._workflow._prepare(args, kwargs)
+        _, insert = prepare(self._workflow, args, kwargs)
         values.to_raw(insert.value)  # refuses arguments that are too large
         raise Restart(insert.value)
 
@@ -236,14 +251,16 @@ class AsyncFlow(BaseFlow):
     with plain asyncio: ``gather``, ``wait``, ``timeout``, ``TaskGroup``.
     """
 
-    _sync_flow: BaseFlow | None = None  # for which this one acts
-
-    @classmethod
-    def _like(cls, flow: BaseFlow) -> "AsyncFlow":
-        """Return a flow for the same workflow as ``flow``, with its options."""
-        other = object.__new__(cls)
-        vars(other).update(vars(flow), _sync_flow=flow)
-        return other
+    def __init__(
+        self,
+        machine: WorkflowMachine,
+        workflow: JobFunction[..., Any],
+        options: StepOptions = NO_OPTIONS,
+        check_replier: Callable[[], None] | None = None,
+    ) -> None:
+        super().__init__(machine, workflow, options)
+        # If this flow acts for a ``def`` body, replies to updates come from that body's thread.
+        self._check_replier = check_replier
 
     @overload
     def step(
@@ -268,10 +285,10 @@ class AsyncFlow(BaseFlow):
         """
         while isinstance(function, partial):
             function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
-        config = self._workflow._config
+        config = spec_of(self._workflow).config
         _check_step(function)
         if isinstance(function, JobFunction):
-            config, function = function._config, function.function
+            config, function = spec_of(function).config, function.function
         named = {str(position): value for position, value in enumerate(args)} | kwargs
         shown, copies, objects = {}, {}, values.captured_by(function)
         for name, value in named.items():
@@ -287,8 +304,8 @@ class AsyncFlow(BaseFlow):
             return function(*[own.pop(str(position)) for position in range(len(args))], **own)
 
         codec = values.codec_of(function)
-        config = replace(config, **self._overrides) if self._overrides else config
-        name = self._name or name_of(function)
+        config = replace(config, **self._options.overrides) if self._options.overrides else config
+        name = self._options.name or name_of(function)
         row = Row("step", name, values.outline(shown), values.digest_of(shown, objects))
         check = partial(_warn_if_changed, row, shown, objects) if objects else None
         action = StepCall(call, is_async_function(function), codec, config, check)
@@ -303,9 +320,10 @@ class AsyncFlow(BaseFlow):
         has cancelled or deleted it, or it has expired; ``DependencyError`` if its ``key`` is in use; and ``TypeError``
         if another program has finished it with a result that does not match its return type hint.
         """
-        kind: Kind = "workflow" if function._is_workflow else "job"
-        function._arguments.check_result()
-        return self._insert(kind, function, args, kwargs, function._arguments.decode_result)
+        spec = spec_of(function)
+        kind: Kind = "workflow" if spec.is_workflow else "job"
+        spec.arguments.check_result()
+        return self._insert(kind, function, args, kwargs, spec.arguments.decode_result)
 
     def enqueue(
         self, function: JobFunction[P, Any], /, *args: P.args, **kwargs: P.kwargs
@@ -320,12 +338,15 @@ class AsyncFlow(BaseFlow):
         self, kind: Kind, function: JobFunction[..., Any], args: Any, kwargs: Any, read: Decode
     ) -> Command:
         self._check_child_options(function)
-        job, insert = function._prepare(args, kwargs)
-        if any(dependency._is_by_key for dependency in job._dependencies.values()):
+        job, insert = prepare(function, args, kwargs)
+        if ref_of(job).waits_for_key():
             raise MisuseError("a child cannot wait for a job that is given by key: use job(id=…)")
         shown = with_header(insert.value, {})
         row = Row(
-            kind, self._name or function.queue, values.outline(shown), values.digest_of(shown)
+            kind,
+            self._options.name or function.queue,
+            values.outline(shown),
+            values.digest_of(shown),
         )
         return self._ask(row, ChildCall(function, insert), read)
 
@@ -333,22 +354,21 @@ class AsyncFlow(BaseFlow):
         advice = (
             f"give it to the decorator of {function.name}, or limit the wait with asyncio.timeout"
         )
-        refuse_options(self._overrides, "a job or workflow that a flow starts", advice)
-        if function._has_option("rerun") or function._has_option("connection"):
+        refuse_options(self._options.overrides, "a job or workflow that a flow starts", advice)
+        if options_of(function).keys() & {"rerun", "connection"}:
             raise MisuseError("a workflow cannot enqueue with rerun= or connection=: use a step")
 
     def _check_has_no_options(self, method: str) -> None:
-        others = {"name": self._name, "undo": self._undo}
-        given = [*self._overrides, *filter(others.get, others)]
+        others = {"name": self._options.name, "undo": self._options.undo}
+        given = [*self._options.overrides, *filter(others.get, others)]
         refuse_options(given, f"flow.options(…).{method}", f"call flow.{method}(…) directly")
 
     def _ask(self, row: Row, action: Any = None, read: Decode | None = None) -> Command:
         self._check_caller()
         command = Command(self._machine, row, action, read)
-        if self._undo is not None:
-            plain = AsyncFlow(self._machine, self._workflow)
-            plain._overrides = self._overrides
-            command.undo = partial(plain.step, self._undo)  # type: ignore[assignment] # it returns a Command
+        if self._options.undo is not None:
+            plain = AsyncFlow(self._machine, self._workflow, StepOptions(self._options.overrides))
+            command.undo = partial(plain.step, self._options.undo)  # type: ignore[assignment] # it returns a Command
         return command
 
     @overload
@@ -389,7 +409,7 @@ class AsyncFlow(BaseFlow):
         if concurrency < 1:
             raise ValueError("concurrency= must be 1 or more")
         self._check_child_options(function)
-        if function._has_option("key"):
+        if "key" in options_of(function):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
         copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
         return self._map(function, copies, concurrency, return_exceptions=return_exceptions)
@@ -503,7 +523,7 @@ class AsyncFlow(BaseFlow):
         self._check_has_no_options("receive")
         if not signals:
             raise TypeError("receive_any takes one or more signals")
-        types = {signal.name: signal._type for signal in signals}
+        types = {signal.name: types_of(signal).value for signal in signals}
         machine, names, deadline = self._machine, tuple(types), None
         try:
             while (received := machine.take_signal(types)) is None:
@@ -529,13 +549,13 @@ class AsyncFlow(BaseFlow):
             next(it for it in signals if it.name == received.signal.name),
             received.value,
         )
-        if signal._is_update:
+        if types_of(signal).is_update:
             value = UpdateRequest(signal, value, partial(self._answer, received.number))
             machine.replies.open(received.number, received.signal, value)
         return signal.name, value
 
     def _answer(self, number: str, reply: UpdateReply) -> None:
-        (self._sync_flow or self)._check_caller()
+        (self._check_replier or self._check_caller)()
         self._machine.answer(number, reply)
 
     def _timeout_of(self, names: tuple[str, ...], timeout: Duration | None) -> Command | None:
@@ -546,7 +566,15 @@ class AsyncFlow(BaseFlow):
         return machine.placeholder(purpose) if machine.is_replaying else None
 
 
-running_flow: Final = ContextVar[AsyncFlow | None]("raftq_flow", default=None)
+class RunningBody(NamedTuple):
+    """What an adapter needs of the workflow in whose body it runs."""
+
+    flow: AsyncFlow
+    machine: WorkflowMachine
+    config: JobConfig
+
+
+running_body: Final = ContextVar[RunningBody | None]("raftq_body", default=None)
 """Set in the body of an ``async def`` workflow, for adapters."""
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
@@ -583,11 +611,11 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
 
 
 def _check_step(function: Any) -> None:
-    if isinstance(function, JobFunction) and function._is_workflow:
+    if isinstance(function, JobFunction) and spec_of(function).is_workflow:
         raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
     if isinstance(function, JobFunction):
-        config, advice = function._config, f"write flow.child({function.name}, …)"
-        function._check_has_no_options("a step", advice)
+        config, advice = spec_of(function).config, f"write flow.child({function.name}, …)"
+        refuse_options(options_of(function), "a step", advice)
         refuse_options(["external"] if config.is_external else config.limits(), "a step", advice)
     owner = getattr(function, "__self__", None)
     if isinstance(owner, JobFunction) and function.__name__ in ("enqueue", "aenqueue"):

@@ -1,7 +1,7 @@
 """The class ``WorkflowHandle``: signal, update, cancel, read, requeue, fork and check a workflow."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -20,16 +20,16 @@ from raftq.errors import (
     UpdateRejected,
     UpdateUnanswered,
 )
-from raftq.jobs.definition import active_run
+from raftq.jobs.definition import active_run, app_state, spec_of
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import decode
-from raftq.model.tasks import Insert, Task
+from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import MAX_NAME_CHARS, DeliveryReply, WorkflowReport, WorkflowStart
 from raftq.worker.exceptions import Reject
 from raftq.workflows.journal import read_journal
-from raftq.workflows.updates import Signal, encode_as, signal_of
+from raftq.workflows.updates import Signal, encode_as, signal_of, types_of
 
 V = TypeVar("V")
 T = TypeVar("T")
@@ -38,18 +38,18 @@ R_co = TypeVar("R_co", covariant=True)
 _MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signal
 
 
-class _Replayable(Protocol):
-    def _check_journal(self, entries: list[wire.JournalEntry], task: Task) -> object: ...
+class Replayable(Protocol):
+    """What a handle uses of a ``WorkflowSpec``, whose module imports this one."""
+
+    def check_journal(self, entries: list[wire.JournalEntry], task: Task) -> Sequence[str]: ...
 
 
 class WorkflowHandle(Job[R_co]):
     """A workflow that was enqueued. ``result`` and ``status`` are those of a :class:`~raftq.Job`."""
 
-    _start: tuple[Job[Any], Insert] | None = None  # see ``Workflow.with_start``
-
     def _selection(self) -> dict[str, Any]:
         """Return the fields that name this workflow in a request."""
-        which = {"key": self.key} if self._is_by_key else {"id": self._known_id}
+        which = {"key": self.key} if self._ref.is_by_key else {"id": self._ref.id}
         return {"workflow": self.function.queue, **which}
 
     async def _send(  # noqa: D417 - users do not see ``client``
@@ -119,7 +119,7 @@ class WorkflowHandle(Job[R_co]):
             SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
             OutcomeUnknown: retry with the same ``id``. If you gave none, it is the error's ``idempotency_key``.
         """
-        if not signal_of(signal)._is_update:
+        if not types_of(signal_of(signal)).is_update:
             raise TypeError(
                 f"{signal!r} is no raftq.Signal(…, reply=TYPE): declare one, or use send"
             )
@@ -129,7 +129,7 @@ class WorkflowHandle(Job[R_co]):
                 f"the workflow has received {signal.name} as a signal without reply="
             )
         return cast(
-            T, decode(reply.reply, signal._reply_type, "the update is applied, but its reply")
+            T, decode(reply.reply, types_of(signal).reply, "the update is applied, but its reply")
         )
 
     async def _deliver(
@@ -154,11 +154,11 @@ class WorkflowHandle(Job[R_co]):
                 f"the job {run.state().name} cannot wait for {self}, because it would occupy a slot that the workflow"
                 " may need: use send without wait="
             )
-        encoded = encode_as(value, signal._type, "the signal")
+        encoded = encode_as(value, types_of(signal).value, "the signal")
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, by=by, **self._selection())
         # In a test, neither a worker nor the clock runs while the sender waits.
-        in_memory = self.function.app._in_memory if wait_s else None
+        in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
             with self._starting() as start:
                 reply = await send(
@@ -173,7 +173,7 @@ class WorkflowHandle(Job[R_co]):
             if wait is None:
                 raise
             raise SignalDropped(f"the signal {name} was dropped: {error.detail}") from None
-        self._known_id, self._has_id = reply.id, True
+        self._ref.found(reply.id)
         if wait is not None and reply.state not in ("consumed", "replied"):
             failure = _error_of(name, reply)
             if start is not None and self.is_new:
@@ -184,11 +184,11 @@ class WorkflowHandle(Job[R_co]):
     @contextmanager
     def _starting(self) -> Iterator[WorkflowStart | None]:
         """Yield the ``start`` of a signal, which is traced like an enqueue."""
-        if self._start is None:
+        if self._ref.start is None:
             yield None
             return
-        job, insert = self._start
-        with self.function.app._around_enqueue(job, insert):
+        job, insert = self._ref.start
+        with app_state(self.function.app).around_enqueue(job, insert):
             yield WorkflowStart(
                 arguments=cast(dict[str, Any], insert.value),
                 delay_ms=duration_ms(insert.delay or 0),
@@ -234,7 +234,7 @@ class WorkflowHandle(Job[R_co]):
         found = await client.workflows(**self._selection())
         if not found:
             raise self._missing_error()
-        self._known_id, self._has_id = found[0].id, True
+        self._ref.found(found[0].id)
         return found[0]
 
     async def _fork(self, client: AsyncClient, step: int | None = None) -> "WorkflowHandle[R_co]":
@@ -265,7 +265,7 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await read_journal(client, task.id)
-        cast(_Replayable, self.function)._check_journal(entries, task)
+        cast(Replayable, spec_of(self.function)).check_journal(entries, task)
 
     # The public methods.
     asend = awaitable_method(_send)

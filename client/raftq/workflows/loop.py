@@ -154,7 +154,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
                 return
             handle = self._ready.popleft()
             if not handle.cancelled():
-                handle._run()  # as event loops do
+                handle._run()  # noqa: SLF001 - as event loops do
         raise MisuseError("the workflow loops without waiting for a step, a timer or a signal")
 
     def call_in_order_of_end(self, future: _Ordered, callback: Any) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 from raftq.errors import DependencyError, RaftqError
 from raftq.jobs import job_state
-from raftq.jobs.definition import JobDefinition
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.dependencies import aended_jobs
 from raftq.jobs.handler import Middleware
 from raftq.jobs.serialization.stored_errors import store_error
@@ -32,9 +32,9 @@ from raftq.wire.task_logs import LogRecord
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import running_task
 from raftq.worker.deadlines import Limit
-from raftq.worker.exceptions import Reject, Snooze
+from raftq.worker.exceptions import CannotContinue, Reject, Snooze
 from raftq.worker.execution import WorkerServices
-from raftq.worker.handlers import Context
+from raftq.worker.handlers import Context, channel_of
 from raftq.worker.outages import through_outages
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_EXPIRED_LEASES
@@ -88,7 +88,7 @@ class Runner:
     ) -> None:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = read_header(task.value)
-        keep_ms = job_state.keep_ms_of(task, program.function._config.keep_ms) or 0
+        keep_ms = job_state.keep_ms_of(task, spec_of(program.function).config.keep_ms) or 0
         self._machine = WorkflowMachine(program.body, task.id, task.key)
         self._journal = Journal(services, task)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
@@ -191,9 +191,7 @@ class Runner:
     def _refuse_incomplete_fork(self) -> None:
         if origin := self._header.fork_of:
             advice = fork_advice(self._task.id, "its journal is incomplete", origin[0])
-            error = Reject(f"the fork was interrupted\n{advice}")
-            error._reason_code = "needs_fork"
-            raise error
+            raise CannotContinue(f"the fork was interrupted\n{advice}", "needs_fork")
 
     async def _abort_work(self) -> None:
         for alarm in self._alarms.values():
@@ -209,7 +207,7 @@ class Runner:
             commands = [*self._machine.open.values(), *self._machine.pending]
             begun = [it.first_number for it in commands if it.kind == "step" and it.first_number]
             steps = map(self._journal.step_in_stream, begun)
-            self._context._stream_writer().steps_with_output.update(steps)
+            channel_of(self._context).stream_writer().steps_with_output.update(steps)
         if self._machine.fork_point.is_passed:
             forked = wire.Forked(self._program.timeout_ms)
             self._events.append(TimedEvent(0, forked))
@@ -298,7 +296,7 @@ class Runner:
         """The marks precede the entry with their cause, so that no crash loses them."""
         if not self._machine.discarded:
             return
-        writer, numbers = self._context._stream_writer(), self._machine.discarded
+        writer, numbers = channel_of(self._context).stream_writer(), self._machine.discarded
         steps, self._machine.discarded = [*map(self._journal.step_in_stream, numbers)], []
         if not self._journal.has_stream:
             steps = [step for step in steps if step in writer.steps_with_output]
@@ -345,7 +343,7 @@ class Runner:
         waits = status.waits_of(self._machine, self._now_ms(), is_held=True)
         if waits != self._reported and not self._refusal:
             self._reported = waits
-            self._context._change_status(status.fields_of(waits))
+            channel_of(self._context).change_status(status.fields_of(waits))
         if self._note_progress():
             self._context.change_value(status.with_progress(self._task.value, self._progress))
 
@@ -562,9 +560,8 @@ class Runner:
             " call flow.restart(…) when flow.is_long()"
         )
         if max(length / MAX_ENTRIES, size_bytes / MAX_JOURNAL_BYTES) >= RESERVE_FACTOR:
-            full = Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full', step=1)}")
-            full._reason_code = "undo_failed" if undos else "needs_fork"
-            raise full
+            advice = fork_advice(self._task.id, "its journal is full", step=1)
+            raise CannotContinue(f"{error}\n{advice}", "undo_failed" if undos else "needs_fork")
         machine.replies.drop_larger(SMALL_RESULT_BYTES, "the workflow's journal is full")
         kept = [
             each._replace(event=self._without_large_result(each.event, error))
@@ -642,7 +639,7 @@ class Runner:
             self._wakeup.set()
         elif may_start and not self._context.is_worker_stopping:
             step = self._journal.step_in_stream(command.first_number)
-            writer = self._context._stream_writer()
+            writer = channel_of(self._context).stream_writer()
             writer.watch, output = self._poll_faster, writer.output(step)
             self._attempts[number] = Attempt(
                 self._environment, command, output, partial(self._end_attempt, output)

@@ -92,6 +92,10 @@ class Pending(Generic[R]):
         self._future = future
 
 
+def _future_of(pending: Pending[R]) -> asyncio.Future[R]:
+    return pending._future  # noqa: SLF001 - the accessor
+
+
 class Flow(BaseFlow):
     """The first argument of a ``def`` workflow. It has the methods of :class:`~raftq.AsyncFlow`, but they block.
 
@@ -105,7 +109,8 @@ class Flow(BaseFlow):
         self._body = body
 
     def _await(self, request: Callable[[Any], Awaitable[Any]]) -> Any:
-        return self._body.call(lambda: request(AsyncFlow._like(self)))
+        flow = AsyncFlow(self._machine, self._workflow, self._options, self._check_caller)
+        return self._body.call(lambda: request(flow))
 
     def _check_caller(self) -> None:
         self._body.check_caller()
@@ -190,22 +195,22 @@ class Flow(BaseFlow):
 
     def wait(self, pending: Pending[R]) -> R:
         """Return the result of work from :attr:`begin`, or raise its exception."""
-        return self._body.call(lambda: pending._future)
+        return self._body.call(lambda: _future_of(pending))
 
     def first(self, *pending: Pending[Any]) -> Pending[Any]:
         """Wait until one of these has ended, and return the one that ended first, by the order of the journal.
 
         The others continue, unless you :meth:`cancel` them. A ``receive`` that continues takes the next signal.
         """
-        futures = [each._future for each in pending]
+        futures = [_future_of(each) for each in pending]
         self._body.call(lambda: asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED))
-        return min(pending, key=lambda each: cast(OrderedFuture, each._future).ended_in)
+        return min(pending, key=lambda each: cast(OrderedFuture, _future_of(each)).ended_in)
 
     def cancel(self, pending: Pending[Any]) -> None:
         """Cancel work from :attr:`begin`, unless it has ended."""
 
         async def cancel() -> None:
-            pending._future.cancel()
+            _future_of(pending).cancel()
 
         self._body.call(cancel)
 

@@ -6,7 +6,7 @@ body's calls of ``reply``, but the stored one stands, since its sender may have 
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Generic, Never, TypeGuard, TypeVar, overload
+from typing import Any, Final, Generic, NamedTuple, Never, TypeGuard, TypeVar, overload
 
 import msgspec
 
@@ -20,6 +20,17 @@ V = TypeVar("V")
 R = TypeVar("R")
 
 MAX_REASON_CHARS: Final = 1_000  # of a rejection
+
+
+class SignalTypes(NamedTuple):
+    """The type hints of a signal's value and of its reply, which is ``Never`` unless it is an update."""
+
+    value: Any
+    reply: Any
+
+    @property
+    def is_update(self) -> bool:
+        return self.reply is not Never
 
 
 class Signal(Generic[V, R]):
@@ -49,8 +60,8 @@ class Signal(Generic[V, R]):
     # fmt: on
     def __init__(self, name: str, type_: Any, *, reply: Any = Never) -> None:
         self.name = name
-        self._type, self._reply_type, self._is_update = type_, reply, reply is not Never
-        for hint in (type_, reply) if self._is_update else (type_,):
+        self._types = SignalTypes(type_, reply)
+        for hint in (type_, reply) if self._types.is_update else (type_,):
             check_hint(hint, f"the signal {name}")
 
     def __repr__(self) -> str:
@@ -58,7 +69,16 @@ class Signal(Generic[V, R]):
 
     def matches(self, request: object) -> "TypeGuard[UpdateRequest[V, R]]":
         """Return whether ``receive_any`` has returned a request of this update. Type checkers then know its types."""
-        return isinstance(request, UpdateRequest) and request._signal.name == self.name
+        return isinstance(request, UpdateRequest) and _name_of(request) == self.name
+
+
+def types_of(signal: Signal[Any, Any]) -> SignalTypes:
+    """Return the type hints with which a signal was declared."""
+    return signal._types  # noqa: SLF001 - the accessor
+
+
+def _name_of(request: "UpdateRequest[Any, Any]") -> str:
+    return request._signal.name  # noqa: SLF001 - the accessor
 
 
 def signal_of(name: str | Signal[Any, Any], type_: Any = Any) -> Signal[Any, Any]:
@@ -99,7 +119,7 @@ class UpdateRequest(Generic[V, R]):
             ValueError: it has more than 64 KiB as JSON.
             MisuseError: the request is already answered, or the caller is a step.
         """
-        text = to_raw(encode_as(value, self._signal._reply_type, "the reply"))
+        text = to_raw(encode_as(value, types_of(self._signal).reply, "the reply"))
         if len(text) > MAX_REPLY_BYTES:
             raise ValueError(f"the reply has {len(text)} bytes; the limit is {MAX_REPLY_BYTES}")
         self._answer(UpdateReply("replied", text))

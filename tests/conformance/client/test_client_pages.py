@@ -3,6 +3,7 @@
 import pytest
 
 from raftq import Insert, TooLarge
+from raftq.client.async_client import calls_of
 
 
 @pytest.mark.asyncio
@@ -25,14 +26,14 @@ async def test_page_reads_whole_queue_while_tasks_change(client, cluster):
 @pytest.mark.asyncio
 async def test_page_shrinks_when_values_exceed_response_limit(client, monkeypatch):
     await client.put_many(Insert("/a", number) for number in range(9))
-    ask = client._calls.request
+    ask = calls_of(client).request
 
     async def ask_for_few(verb, document, *how):
         if document.limit > 2:
             raise TooLarge
         return await ask(verb, document, *how)
 
-    monkeypatch.setattr(client._calls, "request", ask_for_few)
+    monkeypatch.setattr(calls_of(client), "request", ask_for_few)
     page = await client.page("/a", limit=9)
     assert len(page.tasks) == 2
     assert page.next

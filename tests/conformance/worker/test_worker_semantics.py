@@ -21,6 +21,7 @@ from raftq import (
     Task,
     Worker,
 )
+from raftq.client.async_client import calls_of
 from raftq.worker.claims import Claims
 
 
@@ -298,7 +299,7 @@ async def test_doc_conflict_calls_on_dependency(client, cluster, other):
 @pytest.mark.asyncio
 async def test_claim_after_lost_response_returns_its_tasks(client, cluster, other, monkeypatch):
     lost = await other.put("q")
-    request = client._calls.request
+    request = calls_of(client).request
 
     async def lose_response(verb, document, *args, **options):
         await request(verb, document, *args, **options)
@@ -306,7 +307,7 @@ async def test_claim_after_lost_response_returns_its_tasks(client, cluster, othe
 
     claims = Claims(client, lease_s=3_600, wait_s=30)
     with monkeypatch.context() as outage:
-        outage.setattr(client._calls, "request", lose_response)
+        outage.setattr(calls_of(client), "request", lose_response)
         with pytest.raises(OutcomeUnknown):
             await claims.claim(["q"], 2)
     await cluster.pass_time(90_000)

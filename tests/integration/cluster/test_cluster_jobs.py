@@ -12,6 +12,7 @@ from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_THREE
 
 from raftq import App, AsyncClient, Insert, Job, JobFailed
+from raftq.client.sync_client import bridge_of
 from raftq.jobs.scheduling.scheduler import ScheduleTask
 from raftq.wire.names import done_queue
 from raftq_cluster.service.jobs.actions import PAGE_TASKS
@@ -100,7 +101,9 @@ async def check_ticks(cluster: ClusterProcess) -> None:
                 await asyncio.sleep(0.05)
             await restart_leader(cluster)
     client = app.client
-    jobs = await client._arun(lambda client: client.tasks(f"{tick.queue}/done/gc=0", limit=10_000))
+    jobs = await bridge_of(client).arun(
+        lambda client: client.tasks(f"{tick.queue}/done/gc=0", limit=10_000)
+    )
     due = [job.value["due"] for job in jobs]
     assert len(due) == len(set(due)) >= 15
     assert {ms % 100 for ms in due} == {0}
@@ -162,16 +165,16 @@ async def test_requeue_applies_once_across_leader_kill(
     async with shop.app.batch():
         jobs = [await shop.send.aenqueue(number) for number in range(FAILED)]
     client = shop.app.client
-    await client._arun(lambda client: fail(client, shop.send.queue))
+    await bridge_of(client).arun(lambda client: fail(client, shop.send.queue))
     async with workers_of(shop.app):
         requeued, _ = await asyncio.gather(
-            client._arun(lambda client: client.requeue(f"{shop.send.queue}/err")),
+            bridge_of(client).arun(lambda client: client.requeue(f"{shop.send.queue}/err")),
             restart_leader(cluster, lambda: bool(shop.done)),
         )
         assert FAILED - PAGE_TASKS <= requeued <= FAILED  # the kill can lose the reply for one page
         counts: dict[str, int] = {}
         while counts.keys() != {done_queue(shop.send.queue)}:
-            found = await client._arun(lambda client: client.queues(shop.send.queue))
+            found = await bridge_of(client).arun(lambda client: client.queues(shop.send.queue))
             counts = {queue.name: queue.tasks for queue in found}
     assert counts == {done_queue(shop.send.queue): FAILED}
     assert set(shop.done) == set(range(FAILED))

@@ -26,6 +26,7 @@ from tests.support.processes.node import REPOSITORY, NodeProcess, child_environm
 
 import raftq
 from free_ports import free_ports
+from raftq.client.async_client import calls_of
 
 pytestmark = [pytest.mark.slow]
 
@@ -201,7 +202,7 @@ class Killing:
 
     def __init__(self, client: raftq.AsyncClient, cluster: ClusterProcess) -> None:
         self.kills = 0
-        self._transport = client._calls._transport
+        self._transport = calls_of(client)._transport
         self._cluster = cluster
         self._one_at_a_time = asyncio.Lock()
 

@@ -25,6 +25,7 @@ class RecordingClient:
         self.opened: list[tuple[str, dict[str, Any]]] = []
         self.closed = 0
         self.last_index = 77
+        self._bridge = _Bridge(self)
 
     def connect(self, url: str, **options: Any) -> "RecordingClient":
         """Stand in for opening a client."""
@@ -33,10 +34,6 @@ class RecordingClient:
 
     def close(self) -> None:
         self.closed += 1
-
-    def _run(self, start: Any) -> Any:
-        """Run a coroutine over a client whose methods are awaited."""
-        return asyncio.run(start(_Awaited(self)))
 
     def __getattr__(self, name: str) -> Any:
         def method(*args: Any, **kwargs: Any) -> Any:
@@ -48,7 +45,7 @@ class RecordingClient:
                 raise answer
             return answer(*args, **kwargs) if callable(answer) else answer
 
-        if name.startswith("_") and not name.startswith("_send_"):
+        if name.startswith("_"):
             raise AttributeError(name)
         return method
 
@@ -57,9 +54,22 @@ class RecordingClient:
         return [kwargs for called, _args, kwargs in self.calls if called == name]
 
 
+class _Bridge:
+    """Runs a coroutine over a client whose methods are awaited."""
+
+    def __init__(self, client: RecordingClient) -> None:
+        self._client = client
+
+    def run(self, start: Any) -> Any:
+        return asyncio.run(start(_Awaited(self._client)))
+
+    call = run
+
+
 class _Awaited:
     def __init__(self, client: RecordingClient) -> None:
         self._client = client
+        self._calls = self  # so a prepared request is recorded as ``change(verb, request, …)``
 
     def __getattr__(self, name: str) -> Any:
         async def method(*args: Any, **kwargs: Any) -> Any:

@@ -7,7 +7,9 @@ from itertools import chain
 from typing import Any, Final
 
 from raftq import AsyncClient, ConnectionLost, Modification, OutcomeUnknown, Task, Worker
+from raftq.client.async_client import calls_of
 from raftq.testing import MemoryQueue
+from raftq.worker.worker import control_of
 
 WAIT_TIMEOUT_S: Final = 60.0  # a loaded machine gets there well within it
 
@@ -36,15 +38,15 @@ async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
 
 def lose_claim_in_outage(queue: MemoryQueue[Any], client: AsyncClient) -> None:
     """Apply the client's next claim, lose its response, and fail the one after it."""
-    keys = chain(["lost"], iter(client._calls.new_key, None))
-    client._calls.new_key = lambda: next(keys)
+    keys = chain(["lost"], iter(calls_of(client).new_key, None))
+    calls_of(client).new_key = lambda: next(keys)
     queue.fail_next("claim", OutcomeUnknown(idempotency_key="lost"), after_applying=True)
     queue.fail_next("claim", ConnectionLost("n1: refused"))
 
 
 def crash(worker: Worker) -> None:
     """End a worker as the death of its process does: it commits and releases nothing."""
-    for run in worker._active_runs:
+    for run in control_of(worker).active_runs:
         run.abandon()
     worker.stop_now()
 

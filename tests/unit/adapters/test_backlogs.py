@@ -27,6 +27,7 @@ from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_result
 from raftq.adapters.backlogs.importer import ImportCounts, PendingTask, import_items
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import parse_location
+from raftq.jobs.definition import app_state
 from raftq.model.docs import DocInsert
 from raftq.testing import MemoryQueue
 
@@ -255,7 +256,7 @@ def test_import_rq_uses_cluster_of_apps_client(client, redis_server, monkeypatch
     Queue("rooms", connection=Redis.from_url(url)).enqueue(
         "tests.support.apps.imported_jobs.clean", 7
     )
-    monkeypatch.setattr(imported_jobs.app, "_nodes", client)
+    monkeypatch.setattr(app_state(imported_jobs.app), "nodes", client)
     run_import(MemoryQueue(), "rq", url, "tests.support.apps.imported_jobs")
     assert [task.value for task in client.tasks("/hotel/clean")] == [{"room": 7}]
 

@@ -42,6 +42,7 @@ else:
 
 import raftq
 from raftq.cli.documents import job_document
+from raftq.client.sync_client import bridge_of
 from raftq.django import RaftqBackend
 from raftq.django.backend import MAX_WORKER_CHARS, RUNS
 from raftq.jobs.current import MAX_PROGRESS_BYTES
@@ -291,7 +292,9 @@ def forge(queue: str, path: str, **fields: Any) -> str:
     reference = {"path": path, "enqueued_at": "2026-01-01T00:00:00Z"}
     value = {"task": reference, "args": [], "kwargs": {}}
     inserts = [raftq.Insert(queue, value, **fields)]
-    result = task_backends["default"].app.client._run(lambda client: client.modify(inserts=inserts))
+    result = bridge_of(task_backends["default"].app.client).run(
+        lambda client: client.modify(inserts=inserts)
+    )
     return str(result.inserted[0].id)
 
 

@@ -96,12 +96,10 @@ def test_modify_passes_doc_parts_unchanged(tmp_path):
     }
     (tmp_path / "plan.json").write_text(json.dumps(document))
     client = RecordingClient(
-        _send_modification=Modified(
-            inserted=[], changed=[], docs_inserted=[DOC], docs_changed=[DOC]
-        )
+        change=Modified(inserted=[], changed=[], docs_inserted=[DOC], docs_changed=[DOC])
     )
     ran = invoke(client, "modify", str(tmp_path / "plan.json"))
-    ((request, _key),) = (given for name, given, _ in client.calls if name == "_send_modification")
+    (request,) = (given[1] for name, given, _ in client.calls if name == "change")
     assert json.loads(encode(request, "json")) == document
     assert ran.err == "3 changes of docs made\n"
 

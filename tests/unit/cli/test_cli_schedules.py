@@ -9,6 +9,7 @@ from tests.support.client.raftq_command import Opened, Ran, invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq import App, Schedule
+from raftq.jobs.definition import spec_of
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import START_MS
 from raftq.wire.diagnosis import Worker
@@ -98,8 +99,8 @@ def test_schedules_pause_names_unknown_schedule(jobs):
 
 def test_schedules_marks_schedule_removed_from_code(jobs, monkeypatch):
     jobs.advance()
-    config = replace(report._config, schedule=None)
-    monkeypatch.setattr(report, "_config", config)
+    config = replace(spec_of(report).config, schedule=None)
+    monkeypatch.setattr(spec_of(report), "config", config)
     for _ in range(6):  # until no worker with the old code answers
         jobs.advance("1m")
     assert "its code has no schedule any more" in run(jobs.queue, "-o", "table").out

@@ -384,14 +384,14 @@ def test_modify_sends_every_part_of_document():
         "deletes": [{"id": "z", "version": 4}],
         "depends": [{"id": "w", "version": 5}],
     }  # fmt: skip
-    modified = Modified(inserted=[task("n")], changed=[task("x", 3)])
-    client = RecordingClient(_send_modification=modified)
+    modified = Modified(inserted=[task("n"), task("o")], changed=[task("x", 3), task("y", 4)])
+    client = RecordingClient(change=modified)
     ran = invoke(client, "modify", "-", stdin=json.dumps(document))
     assert ran.code == 0, ran.err
-    request, key = client.calls[0][1]
+    _verb, request, _reply_type, key, _check = client.calls[0][1]
     assert json.loads(encode(request, "json")) == document
     assert key == "k"
-    assert ran.err == "2 tasks inserted or changed\n1 task deleted\n"
+    assert ran.err == "4 tasks inserted or changed\n1 task deleted\n"
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,8 @@ from raftq.cli.invocation import open_client
 from raftq.cli.sample_mail_handler import send
 from raftq.cli.subcommands.work import _collect_garbage_less_often
 from raftq.cli.user_code import load_apps, load_function
+from raftq.client.async_client import calls_of
+from raftq.client.sync_client import bridge_of
 from raftq.supervisor import orphan_guard
 from raftq.testing import MemoryQueue
 from raftq.worker import Reject, RetryError
@@ -362,12 +364,15 @@ def test_work_rejects_apps_with_different_urls_unless_overridden(tmp_path, monke
 
 def test_work_url_applies_to_clients_opened_by_job_code(tmp_path, monkeypatch):
     (tmp_path / "open_shop.py").write_text(
-        "import raftq\nnodes = raftq.Client()._destination\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
+        "import raftq\nclient = raftq.Client()\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
     )
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     invoke(Nowhere(), "work", "open_shop", "--url", "raftq://n3:1")
-    assert sys.modules["open_shop"].nodes == raftq.Client("raftq://n3:1")._destination
+    assert (
+        bridge_of(sys.modules["open_shop"].client).destination
+        == bridge_of(raftq.Client("raftq://n3:1")).destination
+    )
 
 
 class Connecting:
@@ -478,8 +483,8 @@ def test_bench_prints_three_line_summary():
 
 def test_open_async_creates_separate_transports() -> None:
     client = open_client("raftq://127.0.0.1:1")
-    first, second = client._open_async(), client._open_async()
-    assert first._calls._transport is not second._calls._transport
+    first, second = bridge_of(client).open_async(), bridge_of(client).open_async()
+    assert calls_of(first)._transport is not calls_of(second)._transport
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from tests.support.client.scripted_node import (
 
 import raftq
 from raftq.client import loop_clients
+from raftq.client.sync_client import Bridge, bridge_of
 from raftq.testing.clock import settle
 from raftq.transport import text
 
@@ -43,7 +44,7 @@ async def client(node, monkeypatch) -> AsyncIterator[raftq.Client]:
 
 
 def put(client: raftq.Client) -> Awaitable[raftq.Task]:
-    return client._acall(lambda client: client.put("q"))
+    return bridge_of(client).acall(lambda client: client.put("q"))
 
 
 async def start_unanswered(node: ScriptedNode, client: raftq.Client) -> asyncio.Future[raftq.Task]:
@@ -58,7 +59,7 @@ async def start_unanswered(node: ScriptedNode, client: raftq.Client) -> asyncio.
 
 async def test_aenqueue_does_not_use_background_thread(node, client, monkeypatch):
     job = raftq.App("/shop", client).job(name="nothing")(lambda: None)
-    monkeypatch.delattr(raftq.Client, "_submit")
+    monkeypatch.delattr(Bridge, "_submit")
     await job.aenqueue()
     await job.aenqueue()
     assert (node.connections, len(node.calls)) == (2, 3)
@@ -77,7 +78,7 @@ async def test_acall_does_not_connect_for_short_lived_loops(node, client, run):
 
 async def test_acall_updates_last_index(node, client):
     node.script = lambda call: reply_ok(call, {"tasks": [], "index": 41})
-    await client._acall(lambda client: client.tasks("q"))
+    await bridge_of(client).acall(lambda client: client.tasks("q"))
     assert client.last_index == 41
 
 
@@ -142,7 +143,7 @@ async def own_client(client: raftq.Client) -> raftq.AsyncClient:
     """Return the connected client of the running loop."""
     await put(client)
     await put(client)
-    return await client._acall(lambda own: asyncio.sleep(0, own))
+    return await bridge_of(client).acall(lambda own: asyncio.sleep(0, own))
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])

@@ -8,6 +8,7 @@ from tests.support.client.scripted_node import HangUp, reply_ok, scripted, well_
 
 import raftq
 from raftq.cli.certificates import CertificateAuthority
+from raftq.transport.credentials import secret_of, with_defaults
 from raftq.transport.tls import TlsContexts, explain_tls_error
 
 VARIABLES = ("RAFTQ_TOKEN", "RAFTQ_TOKEN_FILE", "RAFTQ_CA", "RAFTQ_CERT", "RAFTQ_KEY")
@@ -21,26 +22,26 @@ def _clean(monkeypatch):
 
 def test_credentials_prefer_argument_then_url_then_environment(monkeypatch):
     monkeypatch.setenv("RAFTQ_TOKEN", "of-environment")
-    assert raftq.Credentials(token="given")._with_defaults("of-url")._secret() == "given"
-    assert raftq.Credentials()._with_defaults("of-url")._secret() == "of-url"
-    assert raftq.Credentials()._with_defaults()._secret() == "of-environment"
+    assert secret_of(with_defaults(raftq.Credentials(token="given"), "of-url")) == "given"
+    assert secret_of(with_defaults(raftq.Credentials(), "of-url")) == "of-url"
+    assert secret_of(with_defaults(raftq.Credentials())) == "of-environment"
 
 
 def test_credentials_reread_token_file_each_time(monkeypatch, tmp_path):
     file = tmp_path / "token"
     file.write_text("first\n")
     monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(file))
-    credentials = raftq.Credentials()._with_defaults()
-    assert credentials._secret() == "first"
+    credentials = with_defaults(raftq.Credentials())
+    assert secret_of(credentials) == "first"
     file.write_text("second")
-    assert credentials._secret() == "second"
+    assert secret_of(credentials) == "second"
 
 
 def test_credentials_do_not_pair_given_cert_with_environment_key(monkeypatch):
     monkeypatch.setenv("RAFTQ_KEY", "other.key")
-    assert raftq.Credentials(cert="mine.pem")._with_defaults().key == ""
+    assert with_defaults(raftq.Credentials(cert="mine.pem")).key == ""
     monkeypatch.setenv("RAFTQ_CERT", "other.pem")
-    assert raftq.Credentials()._with_defaults().key == "other.key"
+    assert with_defaults(raftq.Credentials()).key == "other.key"
 
 
 def test_credentials_repr_hides_token():

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import raftq
+from raftq.client.sync_client import bridge_of
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.api import Transport
 
@@ -84,7 +85,7 @@ def test_client_collected_in_own_thread_closes_connections():
 
     connections = Connections()
     forgotten = [raftq.Client(transport=connections)]
-    loop, thread = forgotten[0]._run(where)
+    loop, thread = bridge_of(forgotten[0]).run(where)
     loop.call_soon_threadsafe(forgotten.clear)  # the collector may run anywhere
     thread.join(30)
     assert connections.is_closed
@@ -132,7 +133,7 @@ def test_call_racing_close_raises_misuse_error():
         return inner.time()
 
     with pytest.raises(raftq.MisuseError, match="closed"):
-        client._run(close_first)
+        bridge_of(client).run(close_first)
 
 
 def test_run_allows_concurrent_calls():
@@ -140,7 +141,7 @@ def test_run_allows_concurrent_calls():
         return await asyncio.gather(*(client.put("q", n) for n in range(20)))
 
     with MemoryQueue().client() as client:
-        assert len(client._run(put_all)) == 20
+        assert len(bridge_of(client).run(put_all)) == 20
 
 
 def main_thread_waits() -> bool:
@@ -168,7 +169,7 @@ def test_keyboard_interrupt_cancels_call():
                 cancelled.set()
 
         with pytest.raises(KeyboardInterrupt):
-            client._run(wait)
+            bridge_of(client).run(wait)
         assert cancelled.wait(30)
 
 
@@ -266,4 +267,4 @@ def test_run_on_closed_client_raises_even_if_coroutine_catches_error():
     started = forgiving(raftq.AsyncClient())
     started.send(None)  # up to where it needs the event loop
     with pytest.raises(raftq.MisuseError):
-        client._run(lambda _: started)
+        bridge_of(client).run(lambda _: started)

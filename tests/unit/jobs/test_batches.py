@@ -21,6 +21,9 @@ from raftq import (
     TooLarge,
     Unavailable,
 )
+from raftq.client.async_client import send_inserts
+from raftq.jobs.definition import app_state
+from raftq.jobs.handles import ref_of
 from raftq.testing import InMemoryApp
 
 app = App("/batches")
@@ -131,10 +134,10 @@ def test_batch_skips_jobs_for_other_cluster(jobs: InMemoryApp) -> None:
 
 def test_batch_in_worker_accepts_jobs_of_unserved_apps() -> None:
     pictures, pages = App("/pictures"), App("/pages", timeout="1ms")
-    pictures._adopt_client(Client())
+    app_state(pictures).adopt_client(Client())
     publish = pages.job(note.function)
     with suppress(LookupError), pictures.batch():
-        assert publish.enqueue("cat")._is_in_batch
+        assert ref_of(publish.enqueue("cat")).is_in_batch
         raise LookupError  # so that nothing is sent
 
 
@@ -194,7 +197,7 @@ def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: InMemoryApp) 
 def test_enqueue_remaining_does_not_duplicate_jobs_of_unknown_outcome(
     jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch, lost: int, says: str
 ) -> None:
-    modify, calls = AsyncClient._enqueue, count(1)
+    modify, calls = send_inserts, count(1)
 
     async def lose_answer(client: AsyncClient, inserts: Any, key: str) -> object:
         number, key = next(calls), key or client.new_key()
@@ -204,7 +207,7 @@ def test_enqueue_remaining_does_not_duplicate_jobs_of_unknown_outcome(
         return modified
 
     with monkeypatch.context() as patched:
-        patched.setattr(AsyncClient, "_enqueue", lose_answer)
+        patched.setattr("raftq.jobs.batch.send_inserts", lose_answer)
         with pytest.raises(PartialEnqueueError, match=says) as partly:
             enqueue(12)
     jobs.advance()  # the jobs are gone, and only the key can tell that they were there

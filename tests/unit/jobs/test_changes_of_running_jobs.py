@@ -8,6 +8,8 @@ from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
 
 import raftq
 from raftq import InvalidRequest, JobFailed
+from raftq.client.sync_client import bridge_of
+from raftq.jobs.definition import app_state
 
 pytestmark = pytest.mark.usefixtures("waiting_threads")
 
@@ -91,7 +93,7 @@ async def test_cancelled_job_does_not_run_after_worker_crash(app, client, clock)
     def charge(order: int) -> None: ...
 
     job = await charge.aenqueue(1)
-    async with app._nodes._open_async() as dead:
+    async with bridge_of(app_state(app).nodes).open_async() as dead:
         await dead.claim("/shop/charge")
         await job.acancel()
         await clock.advance(60_000)
@@ -134,7 +136,7 @@ async def test_rerun_uses_latest_arguments_after_crash(app, client, clock):
 
     save = reindex.options(key="7", rerun=True).aenqueue
     await save("old")
-    async with app._nodes._open_async() as dead:
+    async with bridge_of(app_state(app).nodes).open_async() as dead:
         await dead.claim("/shop/reindex")
         await save("new")
         await clock.advance(60_000)

@@ -4,6 +4,7 @@ import pytest
 
 from raftq import App, AsyncClient
 from raftq.errors import JobNotFound
+from raftq.jobs.functions import prepare
 from raftq.testing import InMemoryApp, ManualClock
 
 
@@ -42,7 +43,7 @@ def test_expires_ignores_clock_of_enqueuer(monkeypatch: pytest.MonkeyPatch) -> N
         behind_ms = clock.time_ms() - 900_000
         with monkeypatch.context() as patch:
             patch.setattr(clock, "time_ms", lambda: behind_ms)
-            inserts = [function._prepare((), {})[1] for function in app.functions.values()]
+            inserts = [prepare(function, (), {})[1] for function in app.functions.values()]
         ids = [task.id for task in app.client.modify(inserts=inserts).inserted]
         jobs.advance()
         assert [task.state for task in app.client.tasks(id=ids)] == ["finished"] * 2

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 import raftq
 from raftq import App, AsyncClient, JobFailed, Unavailable
+from raftq.jobs.definition import app_state
 from raftq.testing import InMemoryApp, jobs
 
 pytest_plugins = ["raftq.testing.pytest_plugin"]
@@ -278,7 +279,7 @@ def test_advance_with_invalid_duration_keeps_result_timeout():
     with InMemoryApp(app) as in_memory:
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
-        assert app._in_memory.max_wait_s == jobs.IDLE_TIMEOUT_S
+        assert app_state(app).in_memory.max_wait_s == jobs.IDLE_TIMEOUT_S
 
 
 def test_in_memory_app_restores_absent_client():
@@ -286,7 +287,7 @@ def test_in_memory_app_restores_absent_client():
     with InMemoryApp(other) as tested:
         pass
     with tested.queue.client() as client:
-        other._adopt_client(client)
+        app_state(other).adopt_client(client)
         assert other.client is client
 
 

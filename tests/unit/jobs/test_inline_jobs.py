@@ -10,6 +10,7 @@ import pytest
 import raftq
 from raftq import App, Job, JobFailed, JobNotFound, current_job
 from raftq.jobs import JobFunction
+from raftq.jobs.definition import app_state
 from raftq.transport.clock import SystemClock
 from raftq.worker.execution import WorkTimeoutError
 
@@ -158,7 +159,7 @@ def test_inline_job_status_is_running_during_run() -> None:
         forget.enqueue(1)
         asyncio.run(forget.aenqueue(2))  # type: ignore[arg-type]
     finally:
-        app._middlewares.clear()
+        app_state(app).middlewares.clear()
     assert states == ["running", "running"]
 
 

@@ -12,6 +12,8 @@ from tests.support.client.workers import until
 from tests.unit.jobs.test_jobs import clock, queue, working
 
 from raftq import App, Job, JobFailed, JobNotFound, Reject, Unavailable, current_job
+from raftq.jobs.functions import prepare
+from raftq.worker.worker import control_of
 
 app = App("/pictures", queue.client())
 published: list[object] = []
@@ -178,7 +180,7 @@ def test_enqueue_rejects_unkept_or_too_many_dependencies() -> None:
 
 def test_prepare_deduplicates_dependencies() -> None:
     pictures = [thumbnail.job(str(number)) for number in range(999)]
-    _, insert = publish.options(after=pictures)._prepare((pictures,), {})
+    _, insert = prepare(publish.options(after=pictures), (pictures,), {})
     assert len(insert.after) == 999
 
 
@@ -267,7 +269,7 @@ async def test_worker_retries_writing_limits_and_schedules_after_outage() -> Non
                 raise failures.pop()
             return await claim(*queues, **options)
 
-        worker._on_start = write
+        control_of(worker).on_start = write
         client.claim = claim_or_fail  # type: ignore[method-assign] # the first one fails
         running = asyncio.create_task(worker.serve())
         await clock.advance(10_000)

@@ -5,6 +5,7 @@ from tests.support.client.recording_client import RecordingClient
 from tests.unit.jobs.test_jobs import clock, queue, ship, working
 
 from raftq import App, JobNotFound, PermissionDenied
+from raftq.client.sync_client import bridge_of
 from raftq.jobs.scheduling.deploy_sync import write_limits
 from raftq.wire.queue_settings import Settings
 
@@ -42,14 +43,14 @@ def test_write_limits_without_permission_suggests_command() -> None:
     with pytest.raises(
         PermissionDenied, match="queues set /limited/ship --max-running 2 --rate 20/m"
     ):
-        client._run(lambda client: write_limits(client, [limited]))
+        bridge_of(client).run(lambda client: write_limits(client, [limited]))
 
 
 def test_write_limits_keeps_queue_only_limit_and_logs_removal_command(caplog) -> None:
     left = Settings(pattern="/left/ship", order="fifo", max_running=1, rate="2/s")
     client = RecordingClient(settings=[left])
     function = App("/left").job(rate="5/s")(ship.function)
-    client._run(lambda client: write_limits(client, [function]))
+    bridge_of(client).run(lambda client: write_limits(client, [function]))
     assert client.calls[-1] == (
         "configure",
         ("/left/ship",),
@@ -60,7 +61,7 @@ def test_write_limits_keeps_queue_only_limit_and_logs_removal_command(caplog) ->
 
 def test_write_limits_without_limits_needs_no_read_permission() -> None:
     client = RecordingClient(settings=PermissionDenied("no"))
-    client._run(lambda client: write_limits(client, [ship]))
+    bridge_of(client).run(lambda client: write_limits(client, [ship]))
 
 
 @pytest.mark.asyncio

@@ -14,6 +14,8 @@ import pytest
 
 import raftq
 from raftq import App, JobFailed
+from raftq.jobs.definition import spec_of
+from raftq.jobs.functions import prepare
 from raftq.testing import InMemoryApp
 
 runs: list[object] = []
@@ -220,13 +222,13 @@ def test_options_rejects_wrong_types(options: dict[str, Any], error: str) -> Non
 
 def test_options_after_accepts_generator() -> None:
     options: dict[str, Any] = {"after": (yields.job(id=id_) for id_ in "ab")}
-    _, insert = yields.options(**options)._prepare((), {})
+    _, insert = prepare(yields.options(**options), (), {})
     assert insert.after == ["a", "b"]
 
 
 def test_job_decorator_accepts_exception_list_and_none_or_0_as_off() -> None:
     options: dict[str, Any] = {"retry_on": [OSError, KeyError], "schedule": None, "timeout": 0}
-    config = App("/options").job(**options)(print)._config
+    config = spec_of(App("/options").job(**options)(print)).config
     assert (config.retry_on, config.schedule, config.timeout_s) == ((OSError, KeyError), None, None)
 
 

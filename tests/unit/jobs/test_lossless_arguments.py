@@ -15,6 +15,7 @@ import pydantic
 import pytest
 
 from raftq import App, JobFailed, Reject
+from raftq.jobs.definition import spec_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -252,7 +253,7 @@ def test_decode_tolerates_invalid_zone_metadata() -> None:
 
     for zones in ("odd", {"Moon/Base": [["when"]]}, {"UTC": [["when", "year", 3]]}, {"UTC": 7}):
         value = {"when": "2030-01-01T00:00:00Z", "#": {"zones": zones}}
-        assert take._arguments.decode(value, lambda _type, given: given)[0][0].year == 2030
+        assert spec_of(take).arguments.decode(value, lambda _type, given: given)[0][0].year == 2030
 
 
 def test_encode_lets_type_hint_convert_dict_keys() -> None:

@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_camel
 
 import raftq
+from raftq.jobs.functions import prepare
 from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode, encode_custom
 
 if TYPE_CHECKING:
@@ -177,7 +178,7 @@ def test_job_rejects_arguments_and_results_that_would_change_in_transit() -> Non
 
 
 def test_arguments_accept_asterisks_that_are_not_masked_secret() -> None:
-    _, insert = sign_up._prepare((Login(name="*****", password=SecretStr("")),), {})
+    _, insert = prepare(sign_up, (Login(name="*****", password=SecretStr("")),), {})
     assert insert.value == {"login": {"name": "*****", "password": ""}}
 
 

@@ -15,6 +15,7 @@ import pydantic
 import pytest
 
 import raftq
+from raftq.jobs.definition import spec_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.serialization.stored_errors import load_error, name_of
 from raftq.testing import InMemoryApp
@@ -66,7 +67,7 @@ def decoded(hint: Any, value: object, *path: str | int, zone: str = "Europe/Berl
 
     take.__annotations__["argument"] = hint
     document = {"argument": value, "#": {"zones": {zone: [["argument", *path]]}}}
-    return raftq.App("/shop").job(take)._arguments.decode(document, decode_custom)[0][0]
+    return spec_of(raftq.App("/shop").job(take)).arguments.decode(document, decode_custom)[0][0]
 
 
 def test_zones_reach_no_global_variable() -> None:
@@ -203,7 +204,7 @@ def test_variable_keywords_replace_no_declared_argument() -> None:
     def refund(*, cents: int, **notes: str) -> None: ...
 
     with pytest.raises(TypeError, match="notes repeats the argument cents"):
-        refund._arguments.decode({"cents": 1, "notes": {"cents": "all"}}, decode_custom)
+        spec_of(refund).arguments.decode({"cents": 1, "notes": {"cents": "all"}}, decode_custom)
 
 
 def test_job_argument_needs_queue_that_is_text() -> None:

@@ -24,6 +24,7 @@ from raftq.supervisor.source_changes import SourceWatcher
 from raftq.supervisor.supervisor import DRAINING, SET_ASIDE
 from raftq.worker.deadlines import Deadlines, Limit
 from raftq.worker.execution import STUCK_S
+from raftq.worker.worker import control_of
 
 
 @pytest.fixture
@@ -222,7 +223,7 @@ async def test_blocked_worker_hands_workflow_over_after_its_step(app, client, pi
     SupervisedWorker(pipe[1]).watch(worker)
     async with serving(worker) as running:
         await until(lambda: held.started)
-        worker._services.on_blocked("another function")
+        control_of(worker).services.on_blocked("another function")
         held.go_on.set()
         await running
     assert (len(held.started), worker.stats.released) == (1, 1)

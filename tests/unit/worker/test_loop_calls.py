@@ -7,6 +7,7 @@ from tests.support.client.workers import serving, until
 
 from raftq import Task, Worker
 from raftq.worker.loop_calls import run_in_worker_loop
+from raftq.worker.worker import control_of
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("waiting_threads")]
 
@@ -26,7 +27,7 @@ async def test_run_in_worker_loop_cancels_coroutine_before_timeout_is_committed(
 
     await client.put("/q")
     worker = Worker(client, "/q")
-    worker._handle("/q", handler, timeout="1s", attempts=1)
+    control_of(worker).handle("/q", handler, timeout="1s", attempts=1)
     async with serving(worker):
         await until(lambda: events)
         await clock.advance(1_000)

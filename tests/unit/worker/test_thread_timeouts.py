@@ -13,6 +13,7 @@ from raftq import Context, Insert, Modification, Snooze, Task, Worker
 from raftq.testing import ManualClock
 from raftq.worker import execution
 from raftq.worker.execution import STUCK_S
+from raftq.worker.worker import control_of
 
 pytestmark = pytest.mark.usefixtures("waiting_threads")
 
@@ -133,7 +134,7 @@ async def test_timeout_retries_error_raised_in_response_to_interrupt(client, clo
     handler = Swallowing(give_up)
     await client.put("q", id="t")
     worker = Worker(client, "q")
-    worker._handle("q", handler, retry_on=(ConnectionError,), timeout=5.0)
+    control_of(worker).handle("q", handler, retry_on=(ConnectionError,), timeout=5.0)
     async with serving(worker):
         await let_time_pass(clock, handler)
         await until(lambda: worker.stats.retried)
@@ -197,7 +198,7 @@ async def test_shutdown_commits_function_that_returns(client, monkeypatch):
     async with serving(worker) as running:
         await until(lambda: handler.contexts)
         worker.stop_now()
-        await until(lambda: worker._active_runs[0].lease.end_reason)
+        await until(lambda: control_of(worker).active_runs[0].lease.end_reason)
         await asyncio.sleep(0)  # the function is interrupted in the next turn
         handler.go_on.set()
         await running

@@ -18,7 +18,7 @@ from raftq import (
     Worker,
 )
 from raftq.worker import execution
-from raftq.worker.handlers import wrap_handler
+from raftq.worker.handlers import channel_of, wrap_handler
 
 
 class KeysOf:
@@ -334,7 +334,7 @@ async def test_on_id_conflict_is_exempt_from_handler_timeout(client, other, cloc
         return await thinking(task)
 
     async def work(_: Task, context: raftq.Context) -> Modification:
-        context._on_id_conflict = wrap_handler(on_id_conflict)
+        channel_of(context).on_id_conflict = wrap_handler(on_id_conflict)
         return Modification(inserts=[raftq.Insert("next", id="taken")])
 
     await other.put("next", id="taken")

@@ -18,7 +18,7 @@ from tests.support.client.workers import WAIT_TIMEOUT_S
 
 from raftq import Context, Task
 from raftq.testing import ManualClock
-from raftq.worker.handlers import wrap_handler
+from raftq.worker.handlers import channel_of, wrap_handler
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.threads import DaemonThreads, wait_for_threads
 
@@ -218,7 +218,7 @@ def test_context_lost_wakes_waiting_thread():
     context = Context(TASK)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(context.lost.wait, 10)
-        context.lost._set()
+        channel_of(context).stop()
         assert waiting.result()
 
 
@@ -231,7 +231,7 @@ def test_context_wait_always_honors_timeout():
         try:
             assert waits.result(WAIT_TIMEOUT_S) is False
         finally:
-            context.lost._set()
+            channel_of(context).stop()
 
 
 def interrupted_at(step: int, function: Callable[[], object]) -> bool:
@@ -278,7 +278,7 @@ def test_interruptible_call_leaves_tracing_functional():
 
 
 def tell(context: Context) -> None:
-    context.lost._set()
+    channel_of(context).stop()
 
 
 def test_context_lost_can_be_set_after_interrupt_at_any_point():

@@ -9,6 +9,7 @@ import raftq
 from raftq import AsyncClient, Insert, Modification, Worker
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.stats import WorkerStats
+from raftq.worker.worker import control_of
 
 LEASE_MS = 6_000
 
@@ -349,7 +350,7 @@ async def test_replacement_rule_error_before_commit_stops_worker(client):
 
     await client.put("q")
     worker = Worker(client, "q", max_tasks=1)
-    worker._handle("q", work, replacement=broken)
+    control_of(worker).handle("q", work, replacement=broken)
     with pytest.raises(ZeroDivisionError):
         await worker.serve()
 
@@ -365,7 +366,7 @@ async def test_shutdown_gives_up_releasing_task_that_was_deleted(client, monkeyp
 
     await client.put("q")
     worker = Worker(client, "q")
-    worker._handle("q", handler, replacement=lambda _task: None)
+    control_of(worker).handle("q", handler, replacement=lambda _task: None)
     async with serving(worker) as running:
         await until(lambda: handler.started)
         await client.delete(*await client.tasks("q"))

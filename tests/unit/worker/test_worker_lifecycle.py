@@ -11,6 +11,7 @@ import raftq
 from raftq import Context, FatalWorkerError, Insert, MisuseError, Task, Worker
 from raftq.testing import MemoryQueue
 from raftq.worker import execution
+from raftq.worker.worker import control_of
 
 
 async def nothing(_: Task) -> None:
@@ -422,7 +423,7 @@ def test_worker_rejects_invalid_options(client_url, queues, options, why):
 def test_handle_rejects_a_queue_that_the_worker_does_not_serve(client_url):
     worker = Worker(client_url, "mails", "reports", handler=nothing)
     with pytest.raises(raftq.InvalidRequest, match=r"does not serve 'mail'.*mails, reports"):
-        worker._handle("mail", nothing)
+        control_of(worker).handle("mail", nothing)
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from raftq import App, AsyncClient, Insert, Task, Worker
 from raftq.model.tasks import Modified
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.text import _Connection
+from raftq.worker.worker import control_of
 
 
 @pytest.mark.asyncio
@@ -61,7 +62,7 @@ async def test_prefetched_job_does_not_start_if_cancelled(
     async with queue.async_client("me") as client:
         worker = app.worker(client=client)
         await client.configure(charge.queue, order="fifo")
-        worker._on_start = worker._background = None  # they would wait, too
+        control_of(worker).on_start = control_of(worker).background = None  # they would wait, too
         modify = client.modify
 
         async def modify_later(**parts: Any) -> Modified:
@@ -102,7 +103,9 @@ async def test_prefetched_task_does_not_start_if_lost(
         worker = Worker(client, "q", handler=note, concurrency=slots)
         async with serving(worker):
             await until(lambda: worker.stats.claimed == 2 * slots)
-            waiting = [run.lease for run in worker._active_runs if run.phase == "unstarted"]
+            waiting = [
+                run.lease for run in control_of(worker).active_runs if run.phase == "unstarted"
+            ]
             await other.modify(deletes=[lease.task for lease in waiting])
             await clock.advance(20_000)
             await until(lambda: all(lease.end_reason == "lost" for lease in waiting))

@@ -11,6 +11,7 @@ from tests.support.client.workers import serving
 from tests.workflows.simulation import _Clock, _simulate
 
 import raftq
+from raftq.jobs.functions import prepare
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.worker import streams
@@ -220,7 +221,7 @@ async def test_thousand_chunks_a_second_take_at_most_25_log_entries_a_second(app
         indexes.append(machine.index)
 
     async with queue.async_client() as client:
-        id_ = (await client.modify(inserts=[answer._prepare((), {})[1]])).inserted[0].id
+        id_ = (await client.modify(inserts=[prepare(answer, (), {})[1]])).inserted[0].id
         async with serving(app.worker(client=client)):
             events = await client.stream(id_, wait="1h")
             while events[-1].type != "end":
@@ -374,7 +375,7 @@ def test_cancel_reaches_emitting_function_within_a_second(app, log, kind, cancel
 
     async def run() -> None:
         async with MemoryQueue(clock=_Clock()).async_client() as client:
-            id_ = (await client.modify(inserts=[function._prepare((), {})[1]])).inserted[0].id
+            id_ = (await client.modify(inserts=[prepare(function, (), {})[1]])).inserted[0].id
             async with serving(app.worker(client=client)):
                 await asyncio.get_running_loop().advance(0.05 * cancel_at + 0.01)
                 await client.cancel(id=id_)

@@ -9,6 +9,8 @@ import pytest
 
 import raftq
 from raftq.client import calls
+from raftq.client.async_client import calls_of
+from raftq.client.sync_client import bridge_of
 from raftq.wire.journal import entries as wire
 from raftq.workflows.signal_types import MAX_TYPES, describe_types
 from raftq_cluster.service.workflows import signals
@@ -170,7 +172,7 @@ def test_send_with_wait_does_not_guess_about_a_forgotten_signal(app, jobs, count
         monkeypatch.setattr(module, "MAX_CARRIED_IDS", 1)
     handle = counter.enqueue()
     signal = {"id": handle.id, "wait": 0.001}
-    monkeypatch.setattr(app.client._client._calls, "new_key", lambda: "first")
+    monkeypatch.setattr(calls_of(bridge_of(app.client).client), "new_key", lambda: "first")
     assert app.client.signal_workflow("add", 1, **signal).state == "unread"
     with jobs.queue.client() as other:
         for amount in (1, 0):

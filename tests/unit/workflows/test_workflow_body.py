@@ -8,6 +8,7 @@ from tests.unit.workflows.test_workflow_compatibility import deploy
 from tests.unit.workflows.test_workflow_operations import problems
 
 import raftq
+from raftq.client.sync_client import bridge_of
 from raftq.workflows import replay_cache
 
 ASYNC_CALLS = {
@@ -18,7 +19,7 @@ ASYNC_CALLS = {
     "astream": lambda order: anext(order.job("7").astream()),
     "alist": lambda order: order.alist(),
     "aenqueue": lambda order: order.aenqueue(),
-    "AsyncClient": lambda order: order.app.client._open_async().put("/other", 1),
+    "AsyncClient": lambda order: bridge_of(order.app.client).open_async().put("/other", 1),
 }
 CALLS = {
     "send": lambda order: order.job("7").send("paid"),

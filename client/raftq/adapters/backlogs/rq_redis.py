@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from raftq.adapters.backlogs.importer import PendingTask, import_driver
 from raftq.app import App
+from raftq.jobs.functions import prepare
 
 PAGE_SIZE: Final = 1_000  # jobs to read in one Redis request
 FINAL_STATUSES: Final = {"finished", "failed", "stopped", "canceled"}
@@ -57,7 +58,7 @@ def read_tasks(
                 skipped[f"no job function {job.func_name}"] += 1
                 continue
             at = _due_time(connection, job) if status == "scheduled" else None
-            _, insert = function.options(at=at)._prepare(tuple(job.args), job.kwargs)
+            _, insert = prepare(function.options(at=at), tuple(job.args), job.kwargs)
         except deserialization_error as error:
             skipped[f"arguments that cannot be read: {error.__cause__}"] += 1
         except TypeError as error:  # the arguments do not match the function

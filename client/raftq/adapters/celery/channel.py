@@ -32,8 +32,8 @@ from raftq.adapters.celery.messages import Message as Payload
 from raftq.adapters.celery.queues import count_ready, count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
-from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.async_client import AsyncClient, send_inserts
+from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import PermissionDenied, RaftqError
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
@@ -166,7 +166,7 @@ class Channel(virtual.Channel):
     def write(self, inserts: list[Insert]) -> None:
         """Insert the tasks of a message or of a ``PublishBatch``; atomically if they fit into one request."""
         if len(inserts) == 1:
-            self._client._call(lambda client: client._enqueue(inserts))
+            bridge_of(self._client).call(lambda client: send_inserts(client, inserts))
         else:
             self._client.put_many(inserts)
 
@@ -465,7 +465,7 @@ class Channel(virtual.Channel):
         return feed
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        return self._client._run(start)
+        return bridge_of(self._client).run(start)
 
 
 def _is_of_worker(callback: Callable[..., Any]) -> bool:

@@ -32,6 +32,7 @@ from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import bridge_of
 from raftq.errors import OutcomeUnknown, TooLarge
 from raftq.model.docs import Doc
 from raftq.wire.docs import MAX_AWAITED_DOCS, NO_VERSION
@@ -101,7 +102,7 @@ class ResultBackend(KeyValueStoreBackend):
     def mget(self, keys: Iterable[str]) -> list[Any]:
         """Return the values of several keys, with None for each missing key."""
         ids = [doc_id(key) for key in keys]
-        values = self._client._call(lambda client: self._docs.read(client, ids))
+        values = bridge_of(self._client).call(lambda client: self._docs.read(client, ids))
         return [values.get(id_) for id_ in ids]
 
     def set(self, key: str, value: str | bytes) -> None:
@@ -144,7 +145,7 @@ class ResultBackend(KeyValueStoreBackend):
 
         id_ = doc_id(self.get_key_for_task(meta["task_id"]))
         write = partial(self._docs.write, id_=id_, change=change, keeps_old=True)
-        self._client._call(partial(_with_retries, write))
+        bridge_of(self._client).call(partial(_with_retries, write))
 
     # --- waiting --------------------------------------------------------------------------------
 
@@ -211,18 +212,22 @@ class ResultBackend(KeyValueStoreBackend):
                 return
 
     def _changed(self, versions: dict[str, int], wait_s: float) -> list[Doc]:
-        return self._client._call(lambda client: self._docs.changed(client, versions, wait_s))
+        return bridge_of(self._client).call(
+            lambda client: self._docs.changed(client, versions, wait_s)
+        )
 
     def _report(self, doc: Doc, on_message: Callable[[Any], Any], *, is_ready: bool) -> None:
         after, self._reported[doc.id] = self._reported.get(doc.id, NO_VERSION), doc.version
         if is_ready or after != doc.version:
-            missed = self._client._call(lambda client: self._docs.replaced(client, doc, after))
+            missed = bridge_of(self._client).call(
+                lambda client: self._docs.replaced(client, doc, after)
+            )
             for value in [*missed, doc.value]:
                 on_message(self.decode_result(value))
 
     def add_pending_result(self, result: Any, weak: bool = False) -> Any:
         """Under gevent or eventlet, wait for a result in the background, which calls the callbacks of ``then``."""
-        if (library := detect_environment()) != "default" and not (result.ignored or result._cache):
+        if (library := detect_environment()) != "default" and not (result.ignored or result._cache):  # noqa: SLF001 - no public check without a request
             self._just_added = 0 if id(result) in self._awaited else id(result)
             self._awaited[id(result)] = weakref.ref(result) if weak else lambda: result
             if self._drainer is None:
@@ -366,7 +371,7 @@ class ResultBackend(KeyValueStoreBackend):
     # --- the cluster ----------------------------------------------------------------------------
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        return self._client._run(start)
+        return bridge_of(self._client).run(start)
 
     def _run_with_retries(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         return self._run(partial(_with_retries, start))

@@ -17,7 +17,7 @@ from raftq.adapters.celery.messages import Message
 from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import RaftqError
 from raftq.wire.names import MAX_LEASE_MS
 
@@ -37,7 +37,7 @@ def store_revocations(client: Client, location: Location, message: Message) -> N
 
     if inserts:
         try:
-            client._run(write)
+            bridge_of(client).run(write)
         except RaftqError as error:
             _log.warning("workers that start later will not know about this revocation: %s", error)
 
@@ -48,7 +48,7 @@ def load_revocations(client: Client, location: Location) -> None:
     if state is None:
         return
     try:
-        state.revoked.update(client._run(partial(_read_ids, docs=_docs_of(location))))
+        state.revoked.update(bridge_of(client).run(partial(_read_ids, docs=_docs_of(location))))
     except RaftqError as error:
         _log.warning("the worker does not know which tasks were revoked earlier: %s", error)
 

@@ -12,6 +12,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options, output_option
 from raftq.cli.option_types import DURATION
+from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import AsyncClient
@@ -72,7 +73,9 @@ def command(invocation: Invocation, in_flight: int, length_s: float, size: int, 
     """
     printer = invocation.printer
     with invocation.client(long_running=True) as client:
-        result = client._run(lambda inner: _measure(inner, in_flight, length_s, "x" * size, queue))
+        result = bridge_of(client).run(
+            lambda inner: _measure(inner, in_flight, length_s, "x" * size, queue)
+        )
     if not printer.is_table:
         printer.document(result._asdict())
         return

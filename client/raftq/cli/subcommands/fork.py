@@ -13,6 +13,7 @@ from raftq.cli.invocation import (
     error_filter_options,
     yes_option,
 )
+from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -83,7 +84,7 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
     step = step or workflow.fork_step
     steps = workflow.steps[step - 1 :]
     text = repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
-    entries = client._run(lambda it: read_journal(it, id_)) if workflow.signals else []
+    entries = bridge_of(client).run(lambda it: read_journal(it, id_)) if workflow.signals else []
     _, lost = later_signals(entries, min(step, len(rows_of(entries)) + 1))
     return printable(f"{text}; send these signals again: {', '.join(lost)}") if lost else text
 

@@ -13,6 +13,8 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
+from raftq.client.async_client import send_modification
+from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import Client, Modified
@@ -47,7 +49,8 @@ def command(invocation: Invocation, file: BinaryIO) -> None:
         request.dry_run = invocation.dry_run = True
     key = invocation.idempotency_key or request.idempotency_key
     with invocation.client() as client:
-        _report(invocation, client, request, client._send_modification(request, key))
+        modified = bridge_of(client).call(lambda it: send_modification(it, request, key))
+        _report(invocation, client, request, modified)
 
 
 def _read_request(file: BinaryIO) -> "ModifyRequest":

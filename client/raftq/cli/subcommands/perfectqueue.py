@@ -18,6 +18,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.job_search import find_jobs
+from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import Change, Task
@@ -206,7 +207,7 @@ def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> No
     from raftq.jobs.held_jobs import change_held
 
     with invocation.client() as client:
-        if not client._run(lambda it: change_held(it, partial(it.task, id_), _finish)):
+        if not bridge_of(client).run(lambda it: change_held(it, partial(it.task, id_), _finish)):
             raise NotFound(f"{id_} has finished already")
 
 

@@ -23,7 +23,7 @@ from msgspec.structs import asdict, replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
-from raftq.jobs.definition import JobDefinition
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.history import warn_about_retention, write_retention
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code
@@ -95,7 +95,7 @@ class DeploySync:
         # Write existing schedules again, in case a write has failed or was overwritten.
         await self._schedules.write(
             client,
-            [function for function in still_current if function._config.schedule],
+            [function for function in still_current if spec_of(function).config.schedule],
             may_create=False,
         )
         await write_retention(client, newly_current)
@@ -159,14 +159,14 @@ _NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
 
 def record_of(function: JobDefinition) -> FunctionRecord:
     """Return what the code declares about a function, without ``versions``."""
-    config, kind = function._config, "workflow" if function._is_workflow else "job"
+    config, kind = spec_of(function).config, "workflow" if spec_of(function).is_workflow else "job"
     return FunctionRecord(kind=kind, keep_ms=config.keep_ms, history_ms=config.history_ms)
 
 
 def digest_of(function: JobDefinition) -> str:
     """Return a digest of the record, the schedule and the limits that the code sets for a function."""
     limits, schedule, record = (
-        function._config.limits(),
+        spec_of(function).config.limits(),
         schedule_in_code(function),
         record_of(function),
     )
@@ -236,7 +236,7 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
     Raises:
         PermissionDenied: there is something to store, and the token may not read or change the settings.
     """
-    wanted = {function: function._config.limits() for function in functions}
+    wanted = {function: spec_of(function).config.limits() for function in functions}
     try:
         rows = {row.pattern: row for row in await client.settings()}
     except PermissionDenied:
@@ -247,7 +247,7 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
         queue = function.queue
         row = rows.get(queue, Settings(pattern=queue))
         current = {name: value for name, value in asdict(row).items() if value is not UNSET}
-        if not function._config.is_external:  # otherwise other code may set them
+        if not spec_of(function).config.is_external:  # otherwise other code may set them
             _warn_about_extra_settings(function, current)
         if any(current.get(name) != value for name, value in limits.items()):
             try:
@@ -260,7 +260,7 @@ def _warn_about_extra_settings(function: JobDefinition, current: dict[str, Any])
     extra = {
         name.removesuffix("_ms"): reset
         for name, reset in _RESETS.items()
-        if current.get(name, reset) != reset and getattr(function._config, name) is None
+        if current.get(name, reset) != reset and getattr(spec_of(function).config, name) is None
     }
     if extra:
         text = (

@@ -129,3 +129,8 @@ class Schedule:
         for time in CronSim(self._line, datetime.fromtimestamp(after_s, self._zone)):
             if time.timestamp() > after_s:
                 yield round(time.timestamp() * _SECOND_MS)
+
+
+def next_run_ms(schedule: Schedule, after_ms: int, queue: str) -> int | None:
+    """Like :meth:`Schedule.next_times`, but return one run, in ms since the epoch; None if there are no more runs."""
+    return schedule._next_ms(after_ms, queue)  # noqa: SLF001 - the accessor

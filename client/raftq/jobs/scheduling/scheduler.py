@@ -29,10 +29,10 @@ from msgspec.structs import replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest, PermissionDenied
-from raftq.jobs.definition import JobDefinition
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.job_state import has_failed
-from raftq.jobs.scheduling.schedule import Schedule
+from raftq.jobs.scheduling.schedule import Schedule, next_run_ms
 from raftq.model.tasks import Insert, Modification, Task, has_lease
 from raftq.wire.durations import DAY_MS
 from raftq.wire.jobs import ScheduledJob
@@ -83,7 +83,7 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
 
     def with_next_due(self, now_ms: int) -> "ScheduleTask":
         """Return a copy with ``due`` set to the first run after ``now_ms``, which is the cluster's time."""
-        return replace(self, due=self.parse()._next_ms(now_ms, self.queue))
+        return replace(self, due=next_run_ms(self.parse(), now_ms, self.queue))
 
     def value(self) -> dict[str, Any]:
         """Return the schedule as the value of a task. Defaults are omitted, except the time zone."""
@@ -106,7 +106,7 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
         """Return a recent one of the runs from ``due_ms`` to now. The search doubles its range, to skip long outages."""
         schedule, back_ms = self.parse(), 1_000
         while now_ms - back_ms // 2 > due_ms:
-            run_ms = schedule._next_ms(max(due_ms, now_ms - back_ms), self.queue)
+            run_ms = next_run_ms(schedule, max(due_ms, now_ms - back_ms), self.queue)
             if run_ms is not None and run_ms <= now_ms:
                 return run_ms
             back_ms *= 2
@@ -245,7 +245,7 @@ def _advance(
 
 def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
     """Return the schedule that the code defines for a function, or None."""
-    schedule = function._config.schedule
+    schedule = spec_of(function).config.schedule
     if schedule is None:
         return None
     return ScheduleTask(
@@ -256,7 +256,7 @@ def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
         start=schedule.start_ms,
         end=schedule.end_ms,
         overlap=schedule.overlap,
-        expires_ms=function._config.expires_ms,
+        expires_ms=spec_of(function).config.expires_ms,
         in_code=True,
     )
 
