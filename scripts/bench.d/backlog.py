@@ -1,4 +1,4 @@
-"""Compare what a backlog costs one node: this version, the last one with all values in memory, and RabbitMQ.
+"""Compare what a backlog costs one node of raftq and one of RabbitMQ.
 
 usage: backlog.py TASKS VALUE_BYTES [--scale FRACTION] [--alone]
 
@@ -14,8 +14,7 @@ import socket
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -25,11 +24,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 import rabbitmq
 from amqp_connection import Connection as AmqpConnection
 
-from bench_table.earlier import built
 from local_cluster import LocalCluster
 from process_usage import PeakMemory, cpu_s
 
-IN_MEMORY_COMMIT: Final = "45d30bb3"
 BATCH_BYTES: Final = 512 << 10  # sent before the acknowledgements are awaited
 POOL: Final = Random(1).randbytes(8 << 20)
 MB: Final = 1e6
@@ -52,12 +49,12 @@ class Cost(NamedTuple):
     restart_cpu_s: float
 
 
-def raftq(folder: Path, environment: dict[str, str], *flags: str) -> Server:
-    """Return a standalone node with the sources that ``environment`` names."""
-    node = LocalCluster(folder, 1, *flags)["n1"]
+def raftq(folder: Path) -> Server:
+    """Return a standalone node."""
+    node = LocalCluster(folder, 1)["n1"]
     # Like an installed package, the second start finds compiled bytecode.
     bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(folder / "bytecode")}
-    node.run_with(environment | bytecode)
+    node.run_with(bytecode)
 
     @contextmanager
     def running() -> Iterator[Insert]:
@@ -139,32 +136,20 @@ def figures(case: str, costs: dict[str, Cost]) -> Iterator[dict[str, Any]]:
             yield {"name": name, "value": cost[position], "unit": unit, "better": "lower", "note": ratio}  # fmt: skip
 
 
-@contextmanager
-def all_servers() -> Iterator[dict[str, Callable[[Path], Server]]]:
-    with (
-        built(None, is_compiled=False) as current,
-        built(IN_MEMORY_COMMIT, is_compiled=False) as earlier,
-    ):
-        servers: dict[str, Callable[[Path], Server]] = {
-            "raftq": partial(raftq, environment=current),
-            IN_MEMORY_COMMIT: lambda folder: raftq(folder, earlier, "--bytes-held-max", "16GiB"),
-        }
-        yield servers | ({"RabbitMQ": quorum_queue} if rabbitmq.COMMAND else {})
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tasks", type=int)
     parser.add_argument("value_bytes", type=int)
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of TASKS to insert")
-    parser.add_argument("--alone", action="store_true", help="only the raftq that Python imports")
+    parser.add_argument("--alone", action="store_true", help="leave out RabbitMQ")
     given = parser.parse_args()
     tasks, costs = round(given.tasks * given.scale), {}
-    alone = nullcontext({"raftq": partial(raftq, environment={})})
-    with alone if given.alone else all_servers() as servers:
-        for system, make in servers.items():
-            with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
-                costs[system] = measure(make(Path(folder) / "data"), tasks, given.value_bytes)
+    servers: dict[str, Callable[[Path], Server]] = {"raftq": raftq}
+    if rabbitmq.COMMAND and not given.alone:
+        servers["RabbitMQ"] = quorum_queue
+    for system, make in servers.items():
+        with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
+            costs[system] = measure(make(Path(folder) / "data"), tasks, given.value_bytes)
     json.dump(list(figures(f"{tasks:,} x {given.value_bytes:,} B", costs)), sys.stdout)
 
 

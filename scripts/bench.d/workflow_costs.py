@@ -1,17 +1,15 @@
-"""What a workflow costs a Raft node in memory and log entries, compared with the last version that kept journals in docs.
+"""What a workflow costs a Raft node in memory and log entries.
 
 usage: workflow_costs.py [--scale FRACTION]
 
 Memory is marginal: the slope of the node's anonymous resident memory over 10,000 workflows, after a warm-up that fills
-its buffers and caches. This file uses only the public API, so it runs itself once with each version.
+its buffers and caches.
 """
 
 import argparse
 import asyncio
 import json
-import os
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator
@@ -22,11 +20,9 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 import raftq
-from bench_table.earlier import built
 from local_cluster import LocalCluster
 from process_usage import anonymous_bytes
 
-DOCS_COMMIT: Final = "c88994ef"
 WORKFLOWS: Final = 10_000
 SAMPLES: Final = 20
 WARM_UP_SAMPLES: Final = 4
@@ -125,32 +121,18 @@ def measure(count: int) -> dict[str, float]:
     return figures
 
 
-def measure_commit(commit: str | None, scale: float) -> dict[str, float]:
-    with built(commit, is_compiled=False) as environment:
-        command = [sys.executable, __file__, "--scale", str(scale), "--measure"]
-        output = subprocess.check_output(command, env=os.environ | environment)
-    figures: dict[str, float] = json.loads(output)
-    return figures
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the workflows")
-    parser.add_argument("--measure", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
-    if given.measure:
-        print(json.dumps(measure(round(WORKFLOWS * given.scale))))
-        return
-    ours, earlier = (measure_commit(commit, given.scale) for commit in (None, DOCS_COMMIT))
     rows = [
         {
             "name": name,
             "value": value,
             "unit": "entries" if name == PER_CHILD else "B",
             "better": "lower",
-            "note": f"x{value / earlier[name]:.3f} of {earlier[name]:.1f} at {DOCS_COMMIT}",
         }
-        for name, value in ours.items()
+        for name, value in measure(round(WORKFLOWS * given.scale)).items()
     ]
     print(json.dumps(rows))
 

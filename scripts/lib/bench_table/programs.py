@@ -40,9 +40,7 @@ MANY = 1_000_000
 SPREAD = ("--connections", "6")  # two on each of three nodes
 
 PROGRAMS = (
-    Program("disk", "disk_sync.py"),
     Program("core", "core_apply.py"),
-    Program("raft", "raft_backend.py"),
     Program("text-1", "text_client.py", ("--in-flight", "1"), Listener.TEXT),
     Program("text-64", "text_client.py", ("--in-flight", "64"), Listener.TEXT),
     Program("text-1024", "text_client.py", ("--in-flight", "1024"), Listener.TEXT),
@@ -54,7 +52,6 @@ PROGRAMS = (
         "http-batch", "http_client.py", ("--connections", "8", "--batch", "100"), Listener.HTTP
     ),
     Program("http-cpu", "http_cpu.py", is_long=True),
-    Program("claim-path", "claim_path.py", is_long=True),
     Program("three-1", "text_client.py", ("--in-flight", "1"), Listener.TEXT, nodes=3),
     Program("three-64", "text_client.py", ("--in-flight", "64", *SPREAD), Listener.TEXT, nodes=3),
     Program(
@@ -103,9 +100,7 @@ PROGRAMS = (
     ),
     Program("export-import", "export_import.py", is_long=True),
     Program("memory", "task_memory.py", is_long=True),
-    Program("queues", "many_queues.py", is_long=True),
     Program("noisy-neighbor", "noisy_neighbor.py", is_long=True),
-    Program("scaling", "scaling.py", is_long=True),
     Program("shards", "shard_cpu.py", is_long=True),
     Program("history", "history.py", is_long=True),
     Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
@@ -123,6 +118,8 @@ PROGRAMS = (
     Program("workflows", "workflows.py", is_long=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
-    Program("workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True),
+    Program(
+        "workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True, is_portable=True
+    ),
     Program("sizing", "sizing.py", is_long=True, takes_scale=True),
 )

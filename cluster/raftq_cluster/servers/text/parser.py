@@ -159,7 +159,7 @@ class RequestParser:
     def _parse(self, data: bytes, requests: list[Request]) -> None:
         """Parse all complete requests in ``data``, and buffer the rest.
 
-        This is the fast path, which recognises the common forms with two splits (``scripts/bench``, text parser). All
+        This is the fast path, which recognises the common forms with two splits (``scripts/bench text-1024``). All
         other lines go to :meth:`_parse_slowly`.
         """
         self._clear_buffer()
