@@ -1,0 +1,46 @@
+# Runs each suite of scripts/e2e once a week. They are too slow for every commit, and many use programs that change on
+# their own schedule.
+name: e2e
+on:
+  schedule: [{cron: "17 3 * * 0"}]
+  workflow_dispatch:
+permissions: {contents: read}
+jobs:
+  list:
+    runs-on: ubuntu-latest
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
+    steps:
+      - uses: actions/checkout@v6
+      - id: list
+        working-directory: scripts/e2e.d
+        run: echo "suites=$(jq --null-input --compact-output '$ARGS.positional' --args -- *)" >>"$GITHUB_OUTPUT"
+  suite:
+    needs: list
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    # The suites install Debian's packages, and create network namespaces.
+    container: {image: "python:3.11-bookworm", options: --privileged --init}
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: ${{ fromJSON(needs.list.outputs.suites) }}
+        include:  # at full size, these need more disk space or time than a runner has
+          - {suite: backlog, arguments: --scale 0.1}
+          - {suite: powercuts, arguments: --every 10 --one-variant --jobs 4}
+    env: {CI: "true", RAFTQ_TEST_SCALE: "0.1"}
+    steps:
+      - uses: actions/checkout@v6
+        with: {fetch-depth: 0}  # the suite "upgrades" needs the latest release
+      - uses: actions/setup-node@v6
+        with: {node-version: lts/*}
+      - uses: astral-sh/setup-uv@v7
+      - uses: mamba-org/setup-micromamba@v2
+        with: {init-shell: none}
+      - if: matrix.suite == 'eqc'
+        uses: actions/setup-go@v6
+        with: {go-version: stable, cache: false}
+      - if: matrix.suite == 'eqc'
+        run: go install github.com/shiblon/entroq/cmd/eqc@latest
+      - run: git config --global --add safe.directory "$PWD"
+      - run: scripts/e2e ${{ matrix.suite }} ${{ matrix.arguments }}
