@@ -139,7 +139,7 @@ def size_of(value: object) -> int:
 
 
 class Replies:
-    """The updates of one journal and their replies, by the numbers that ``Entry.read`` uses."""
+    """The updates of one journal and their replies, by the numbers that ``JournalEntry.read`` uses."""
 
     def __init__(self) -> None:
         self.updates: dict[str, wire.Signal] = {}  # that the body has received

@@ -31,7 +31,7 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of permissions
-    tenant: str  # ``tenant_of`` the token, for ``Header.token``
+    tenant: str  # ``tenant_of`` the token, for ``RequestHeader.token``
 
 
 def tenant_of(principal: Principal) -> str:

@@ -179,7 +179,7 @@ def _deletes_of(documents: Sequence[wire.Delete], fmt: Format) -> list[op.Delete
 
 
 def _by_of(document: wire.ModifyRequest) -> str:
-    """Check the names in a request, and return ``Header.by``."""
+    """Check the names in a request, and return ``RequestHeader.by``."""
     claimant, by = document.claimant, document.by
     check_claimant(claimant)
     if not by or by == claimant:
