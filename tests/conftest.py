@@ -1,4 +1,4 @@
-"""How much hypothesis looks at, and whose coverage is measured.
+"""Which tier runs, how much hypothesis searches, and whose coverage is measured.
 
 ``HYPOTHESIS_PROFILE=long`` searches with fresh randomness and ten times the examples; without it the search is bounded,
 and the same every day.
@@ -21,6 +21,9 @@ import pytest
 from coverage import Coverage
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+
+from tests import tiers
+from tests.support.requirements import TIER
 
 UNIT: Final = Path(__file__).parent / "unit"
 # The tests that reach every branch of what pyproject.toml names. Measuring makes a test take twice as long.
@@ -77,6 +80,25 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         coverage.start()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep the quick tier from importing modules whose packages it does not install."""
+    if TIER != "quick":
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    return None if tiers.may_have_quick_tests(path + "/" * collection_path.is_dir()) else True
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Drop the tests of the other tier."""
+    if TIER:
+        items[:] = [
+            item
+            for item in items
+            if tiers.is_quick(item.nodeid, is_slow=item.get_closest_marker("slow") is not None)
+            == (TIER == "quick")
+        ]
 
 
 @pytest.hookimpl(tryfirst=True)

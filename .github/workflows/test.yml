@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
-      - run: scripts/test
+      - run: scripts/test --all
   windows:
     runs-on: windows-latest
     timeout-minutes: 30

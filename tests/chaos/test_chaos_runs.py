@@ -196,4 +196,4 @@ def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
 
 def require_mounts(folder: Path) -> None:
     if not disks.can_be_mounted(folder):
-        requirements.missing("the privilege to mount", "sudo scripts/test")
+        requirements.missing("the privilege to mount", "sudo scripts/test --all")

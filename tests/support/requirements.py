@@ -2,8 +2,17 @@
 
 import os
 import shutil
-from typing import NoReturn
+from typing import Final, NoReturn
 from unittest import SkipTest
+
+TIER: Final = os.environ.get("RAFTQ_TEST_TIER", "")  # see tests/tiers.py
+
+
+def refuse_in_quick_tier(what: str) -> None:
+    """Fail a test of the quick tier that needs more than Python, even on a machine that has ``what``."""
+    assert TIER != "quick", (
+        f"this test needs {what}: mark it as slow, or exclude it in tests/tiers.py"
+    )
 
 
 def missing(what: str, command: str) -> NoReturn:
@@ -14,4 +23,5 @@ def missing(what: str, command: str) -> NoReturn:
 
 def program(name: str, package: str = "") -> str:
     """Return the path of a program, which is in this Debian package or in one of its own name."""
+    refuse_in_quick_tier(name)
     return shutil.which(name) or missing(name, f"sudo apt-get install {package or name}")

@@ -1,6 +1,6 @@
 """How much of a large search a run of the tests does: a part that still finds each mutant, or all of it.
 
-``HYPOTHESIS_PROFILE=long scripts/test`` does all of it, with new random data for hypothesis.
+``HYPOTHESIS_PROFILE=long scripts/test --all`` does all of it, with new random data for hypothesis.
 """
 
 import os

@@ -85,7 +85,7 @@ def as_process_1(command: list[str]) -> list[str]:
     unprivileged = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
     unshare = ["unshare", *unprivileged, "--pid", "--fork", "--kill-child"]
     if subprocess.run([*unshare, "true"], check=False).returncode:
-        requirements.missing("root or user namespaces", "sudo scripts/test")
+        requirements.missing("root or user namespaces", "sudo scripts/test --all")
     return [*unshare, *command]
 
 

@@ -205,6 +205,7 @@ def shared_server() -> Server:
 
     Call it in the main thread: the server ends with the thread that started it.
     """
+    requirements.refuse_in_quick_tier("PostgreSQL")
     dsn = os.environ.get(DSN_VARIABLE, "")
     if dsn:
         return ForeignServer(dsn)

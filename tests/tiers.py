@@ -1,0 +1,49 @@
+"""Divide the tests between ``scripts/test``, which needs only Python and a few minutes, and ``scripts/test --rest``.
+
+The variable ``RAFTQ_TEST_TIER`` selects ``quick`` or ``rest``; without it, every test runs. One function decides both
+tiers, so each test is in exactly one of them.
+"""
+
+from typing import Final
+
+# The quick tier has the tests in these folders that are not marked as slow ...
+FOLDERS: Final = ("tests/unit/", "tests/conformance/")
+# ... except those that need the packages of the extra "test", or programs such as openssl.
+EXCLUDED: Final = (
+    "tests/unit/adapters/",
+    "tests/unit/raft_transport/test_transport_authentication.py",
+    "tests/unit/raft_transport/test_transport_network.py",
+    "tests/unit/raft_transport/test_transport_shards.py",
+    "tests/conformance/celery/",
+    "tests/conformance/entroq/test_entroq_over_grpc.py",
+    "tests/conformance/http/test_http_fuzz.py",
+    "tests/conformance/http/test_http_openapi.py",
+    "tests/conformance/jobs/test_action_table.py",
+    "tests/conformance/permissions/test_permissions_matrix.py",
+    "tests/conformance/postgres/",
+)
+# A test with one of these in its id runs on PostgreSQL, or through another shard.
+EXCLUDED_WORDS: Final = ("postgres", "elsewhere")
+# The slow tests of the quick tier, which prove the product as a whole.
+PROOFS: Final = (
+    "tests/swarm/test_frozen_formats.py::test_golden_logs_yield_the_same_outcomes_and_states",
+    "tests/swarm/test_swarm.py::test_swarm_sample_passes_and_exercises_every_declaration",
+    "tests/simulation/test_seeds.py::test_simulate_finds_no_violation",
+    "tests/workflows/test_random_workflows.py::test_random_workflow_equals_plain_asyncio_and_undoes_its_steps",
+    "tests/integration/cluster/test_cluster_jobs.py::test_fan_in_completes_once_across_leader_kills",
+)
+
+
+def is_quick(test_id: str, *, is_slow: bool) -> bool:
+    """Return whether a test, such as ``tests/unit/test_a.py::test_b[case]``, is in the quick tier."""
+    if test_id.partition("[")[0] in PROOFS:
+        return True
+    is_excluded = test_id.startswith(EXCLUDED) or any(it in test_id for it in EXCLUDED_WORDS)
+    return test_id.startswith(FOLDERS) and not (is_slow or is_excluded)
+
+
+def may_have_quick_tests(path: str) -> bool:
+    """Return whether the quick tier must collect a file, or a folder whose path ends with a slash."""
+    if any(each.startswith(path) for each in (*FOLDERS, *PROOFS)):
+        return True
+    return path.startswith(FOLDERS) and not path.startswith(EXCLUDED)
