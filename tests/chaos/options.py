@@ -62,13 +62,14 @@ POSTGRES_FAULT_GROUPS: Final = {
         "cut_connections": "reset all connections to the database several times",
         "blackhole": "drop the data of all open connections for 9 seconds",
         "terminate": "end server processes with pg_terminate_backend",
-        "restart_pooler": "kill PgBouncer with SIGKILL, and restart it",
+        "restart_pooler": "kill a PgBouncer with SIGKILL, and restart it",
     },
     "servers": {
         "crash_primary": "stop the primary without a checkpoint, and restart it",
         "stop_standby": "stop the synchronous standby for up to 9 seconds",
         "promote": "destroy the primary, promote the standby, and add a new one",
         "lose_primary": "like promote, but the old primary's address goes silent",
+        "primary_returns": "like promote, but the old primary restarts and accepts writes",
         "outage": f"stop the primary for {OUTAGE_S:g} seconds",
         "isolate_node": "cut one node off from the database for 9 seconds",
         "kill_node": "kill a node with SIGKILL, and restart it",
@@ -90,9 +91,10 @@ You need Linux. As root, each node runs in its own network namespace, and
 missing tools (iproute2, nftables) are installed with apt. Otherwise, faults of
 the network are injected by TCP proxies on loopback, and no disk is filled.
 
-With --backend postgres, the nodes use a PostgreSQL primary with a synchronous
-standby, partly through PgBouncer, and further clients insert by SQL. Faults
-come one at a time. Missing programs are fetched with apt.
+With --backend postgres, at least four nodes use a PostgreSQL primary with a
+synchronous standby: by a virtual address or a list of both, and each directly
+or through PgBouncer. Further clients insert by SQL. Faults come one at a time.
+Missing programs are fetched with apt.
 """
 _EXIT_CODES: Final = """\
 exit codes:
@@ -128,6 +130,11 @@ class Options(NamedTuple):
     def fault_groups(self) -> dict[str, dict[str, str]]:
         """The faults that apply to the backend."""
         return POSTGRES_FAULT_GROUPS if self.backend == "postgres" else FAULT_GROUPS
+
+    @property
+    def node_count(self) -> int:
+        """The number of nodes. PostgreSQL has one for each of the four ways to connect."""
+        return max(self.nodes, 4) if self.backend == "postgres" else self.nodes
 
     @property
     def rounds(self) -> int:

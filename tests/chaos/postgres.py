@@ -1,7 +1,8 @@
 """``scripts/chaos --backend postgres``: nodes on a primary with a synchronous standby, under one fault at a time.
 
 Connections go through a proxy, which plays the virtual address that a failover tool moves to the new primary. The last
-node and one of the SQL clients connect through PgBouncer. The first node lists both servers instead, each behind a proxy.
+node and one of the SQL clients connect through a PgBouncer in front of it. The first node lists both servers instead, and
+the second lists their own PgBouncers, each behind a proxy.
 
 Nodes move each large value into the database at once, and write a snapshot after each MiB of log.
 """
@@ -9,7 +10,7 @@ Nodes move each large value into the database at once, and write a snapshot afte
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -59,23 +60,51 @@ async def _query(server: PostgresServer, sql: str, *values: Any) -> Any:
         connection.terminate()
 
 
+class Host:
+    """An entry of the nodes' lists of hosts: a proxy for a server, and one for the PgBouncer on its machine."""
+
+    def __init__(self, folder: Path, direct: CuttingProxy, pooled: CuttingProxy) -> None:
+        self._folder = folder
+        self.direct, self.pooled = direct, pooled
+        self.pooler = Pooler(folder, 0)
+
+    async def serve(self, server: PostgresServer) -> None:
+        self.pooler.kill()
+        self.pooler = Pooler(self._folder, server.port)
+        await asyncio.to_thread(self.pooler.start)
+        self.direct.server_port, self.pooled.server_port = server.port, self.pooler.port
+
+
+def _dsn(*proxies: CuttingProxy) -> str:
+    return f"postgresql://raftq@{','.join(f'127.0.0.1:{it.port}' for it in proxies)}/postgres"
+
+
+def _silence(proxy: CuttingProxy) -> None:
+    proxy.ignores = True
+    proxy.fall_silent()
+
+
 class Deployment:
-    """The servers, the pooler and the nodes. Each fault is a method with its name, and heals itself."""
+    """The servers, the poolers and the nodes. Each fault is a method with its name, and heals itself."""
 
     def __init__(self, folder: Path, proxies: list[CuttingProxy], node_count: int) -> None:
         self.primary, self.standby = PostgresServer(dict(FAST)), PostgresServer(dict(_SETTINGS))
         self._proxies = proxies
         self.proxy = proxy = proxies[0]
-        self._hosts = proxies[1:]  # of the primary and of the standby
+        # Of the primary and of the standby.
+        self._hosts = [Host(folder, *proxies[1:3]), Host(folder, *proxies[3:5])]
         self.promoted_s = 0.0
-        hosts = ",".join(f"127.0.0.1:{host.port}" for host in self._hosts)
         self.pooler = Pooler(folder, proxy.port)
-        self.dsn = f"postgresql://raftq@127.0.0.1:{proxy.port}/postgres"
+        self.dsn = _dsn(proxy)
         self.node_starts = 0
         self.nodes: dict[str, NodeProcess] = {}
-        for number in range(1, node_count + 1):
-            dsn = f"postgresql://raftq@{hosts}/postgres" if number == 1 else self.dsn
-            route = (self.pooler.dsn, "--postgres-poll") if number == node_count else (dsn,)
+        routes = [
+            (_dsn(*[host.direct for host in self._hosts]),),
+            (_dsn(*[host.pooled for host in self._hosts]), "--postgres-poll"),
+            *[(self.dsn,)] * (node_count - 3),
+            (self.pooler.dsn, "--postgres-poll"),
+        ]
+        for number, route in enumerate(routes, 1):
             # The application keeps its URL, so the port must outlast a restart.
             flags = (
                 "--text",
@@ -101,6 +130,7 @@ class Deployment:
         self.primary.settings = dict(_SETTINGS)
         await asyncio.to_thread(self.primary.stop)
         await asyncio.to_thread(self.primary.start)
+        await self._hosts[0].serve(self.primary)
         await self._add_standby()
         await asyncio.to_thread(self.pooler.start)
         for node in self.nodes.values():
@@ -109,9 +139,13 @@ class Deployment:
     def close(self) -> None:
         for node in self.nodes.values():
             node.kill()
-        self.pooler.kill()
+        for pooler in self._poolers():
+            pooler.kill()
         self.standby.remove()
         self.primary.remove()
+
+    def _poolers(self) -> list[Pooler]:
+        return [self.pooler, *[host.pooler for host in self._hosts]]
 
     async def _start_node(self, node: NodeProcess) -> None:
         await asyncio.to_thread(node.start)
@@ -119,12 +153,12 @@ class Deployment:
 
     async def _add_standby(self) -> None:
         """Point the proxy at the primary, and make the standby a copy of it."""
-        self.proxy.server_port = self._hosts[0].server_port = self.primary.port
+        self.proxy.server_port = self.primary.port
         copy = ("--pgdata", str(self.standby.folder / "data"), "--write-recovery-conf")
         options = ("--checkpoint=fast", "--no-sync", "--dbname", self.primary.dsn)
         await asyncio.to_thread(self.standby.run, "pg_basebackup", *copy, *options)
         await asyncio.to_thread(self.standby.start)
-        self._hosts[1].server_port = self.standby.port
+        await self._hosts[1].serve(self.standby)
 
     def _hang_up(self) -> None:
         for proxy in self._proxies:
@@ -140,7 +174,7 @@ class Deployment:
             while (await speaker.call(name, "forget", request)).status != DONE:
                 await asyncio.sleep(0.2)
         await speaker.close()
-        self._hosts[1].ignores = False
+        self._hosts[1].direct.ignores = self._hosts[1].pooled.ignores = False
 
     # --- the faults -----------------------------------------------------------------------------
 
@@ -161,9 +195,10 @@ class Deployment:
             await asyncio.sleep(0.1 * chance.random())
 
     async def restart_pooler(self, chance: Random) -> None:
-        self.pooler.kill()
+        pooler = chance.choice(self._poolers())
+        pooler.kill()
         await asyncio.sleep(2 * chance.random())
-        await asyncio.to_thread(self.pooler.start)
+        await asyncio.to_thread(pooler.start)
 
     async def crash_primary(self, _chance: Random) -> None:
         await asyncio.to_thread(self.primary.crash)
@@ -176,6 +211,10 @@ class Deployment:
 
     async def promote(self, _chance: Random) -> None:
         await asyncio.to_thread(self.primary.remove)
+        await self._promote_standby()
+
+    async def _promote_standby(self) -> None:
+        self._hosts[0].pooler.kill()
         self.primary, self.standby = self.standby, PostgresServer(dict(_SETTINGS))
         self.proxy.server_port = self.primary.port  # for a moment, clients reach a standby
         assert await _query(self.primary, "SELECT pg_promote(true, 60)")
@@ -184,17 +223,32 @@ class Deployment:
         await self._add_standby()
 
     async def lose_primary(self, chance: Random) -> None:
-        self._silence_primary()  # until ``recover`` has seen the writes
+        _silence(self._hosts[0].direct)  # until ``recover`` has seen the writes
+        _silence(self._hosts[0].pooled)
         await self.promote(chance)
 
-    def _silence_primary(self) -> None:
-        self._hosts[0].ignores = True
-        self._hosts[0].fall_silent()
+    async def primary_returns(self, chance: Random) -> None:
+        old = self.primary
+        try:
+            await asyncio.to_thread(old.crash)
+            await self._promote_standby()
+            await asyncio.wait_for(self.recover(), RECOVERY_S)
+            old.settings = dict(FAST)  # without a standby to wait for, it would acknowledge writes
+            await asyncio.to_thread(old.start)
+            await self._hosts[1].serve(old)
+            self._hang_up()
+            for name in ("n1", "n2"):  # first as running nodes, then as starting ones
+                await asyncio.wait_for(self.recover(), RECOVERY_S)
+                await self._restart(self.nodes[name], chance)
+            await asyncio.wait_for(self.recover(), RECOVERY_S)
+        finally:
+            await asyncio.to_thread(old.remove)
+        await self._hosts[1].serve(self.standby)
 
     async def isolate_node(self, _chance: Random) -> None:
-        self._silence_primary()
+        _silence(self._hosts[0].direct)
         await asyncio.sleep(9)
-        self._hosts[0].ignores = False
+        self._hosts[0].direct.ignores = False
 
     async def outage(self, _chance: Random) -> None:
         await asyncio.to_thread(self.primary.crash)
@@ -202,7 +256,9 @@ class Deployment:
         await asyncio.to_thread(self.primary.start)
 
     async def kill_node(self, chance: Random) -> None:
-        node = chance.choice(list(self.nodes.values()))
+        await self._restart(chance.choice(list(self.nodes.values())), chance)
+
+    async def _restart(self, node: NodeProcess, chance: Random) -> None:
         node.kill()
         await asyncio.sleep(chance.random())
         await self._start_node(node)
@@ -228,8 +284,9 @@ class PostgresRun:
         names = options.fault_names()
         # The faults follow each other in shuffled cycles, so that a short run has as many kinds as possible.
         schedule = [name for _ in range(10_000) for name in chance.sample(names, len(names))]
-        async with CuttingProxy(0) as proxy, CuttingProxy(0) as one, CuttingProxy(0) as other:
-            deployment = Deployment(self._folder, [proxy, one, other], options.nodes)
+        async with AsyncExitStack() as stack:
+            proxies = [await stack.enter_async_context(CuttingProxy(0)) for _ in range(5)]
+            deployment = Deployment(self._folder, proxies, options.node_count)
             sampling = asyncio.create_task(self._timeline.sample(lambda: deployment.nodes))
             try:
                 await deployment.start()
@@ -280,10 +337,11 @@ class PostgresRun:
         self, name: str, deployment: Deployment, chance: Random, result: Result
     ) -> None:
         self._say(f"  fault: {name}")
-        await getattr(deployment, name)(chance)
         result.faults[name] += 1
         healed_s, is_recovered = time.monotonic(), False
-        with suppress(TimeoutError):
+        with suppress(TimeoutError):  # a fault, too, can wait for a recovery
+            await getattr(deployment, name)(chance)
+            healed_s = time.monotonic()
             async with asyncio.timeout(RECOVERY_S):
                 await deployment.recover()
                 is_recovered = True

@@ -34,7 +34,7 @@ def statistics(
     """Yield what was run, and the :func:`tables`."""
     rounds = _plural(sum(result.number > 0 for result in results), "round")
     yield ""
-    yield f"{options.nodes} nodes with {network}, seed {options.seed}: {rounds} in {seconds:.0f} s"
+    yield f"{options.node_count} nodes with {network}, seed {options.seed}: {rounds} in {seconds:.0f} s"
     yield from tables(results, seconds)
 
 

@@ -198,6 +198,7 @@ class Status:
     log_format: int = 1  # as applied by this node; selects the ``core.rules`` in force
     comparisons: int = 0  # state comparisons with other members since this node started
     warnings: tuple[str, ...] = ()  # human-readable problems of this node
+    failures: tuple[str, ...] = ()  # see ``lasting_failure``; the service adds them to the warnings
     notes: tuple[str, ...] = ()  # like warnings, but less urgent
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0

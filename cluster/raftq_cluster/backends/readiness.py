@@ -28,6 +28,7 @@ class Readiness:
         allowance_s: returns what to add to ``PROBE_TIMEOUT_S``, because other nodes would be no faster.
         explain: returns the probable cause of an outage.
         on_change: gets each new value of ``outage``.
+        obstacle: returns why the node cannot deliver tasks although its probes are on time, or "".
     """
 
     def __init__(
@@ -36,12 +37,14 @@ class Readiness:
         allowance_s: Callable[[], float],
         explain: Callable[[], str],
         on_change: Callable[[str], None],
+        obstacle: Callable[[], str] = str,
     ) -> None:
         self.outage = ""  # why the node cannot serve; "" if it can
         self._probe = probe
         self._allowance_s = allowance_s
         self._explain = explain
         self._on_change = on_change
+        self._obstacle = obstacle
         self._waited_s: float | None = None  # for the current probe; None if there is none
         self._timer: asyncio.TimerHandle | None = None
 
@@ -79,7 +82,7 @@ class Readiness:
         if was_late:
             self._begin_probe()
         else:
-            self._set_outage("")
+            self._set_outage(self._obstacle())
 
     def _set_outage(self, outage: str) -> None:
         if outage != self.outage:

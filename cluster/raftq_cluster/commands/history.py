@@ -113,16 +113,17 @@ async def _opened(settings: Settings, *, is_read_only: bool) -> AsyncIterator[tu
 
 
 async def _postgres_tables(settings: Settings) -> tuple[Database, str]:
-    from raftq_cluster.backends.postgres import connections, history, log_connection  # noqa: PLC0415 - optional dependency
+    from raftq_cluster.backends.postgres import connections, history, primary  # noqa: PLC0415 - optional dependency
 
     database = connections.Database(
         settings.postgres_dsn, settings.postgres_schema, listens=False, statement_s=None
     )
+    server = primary.Primary(database)
     try:
-        info = await log_connection.read_store_info(database)
-    except (*connections.FAILURES, log_connection.UnusableLogError) as error:
+        (await server.find()).close()
+    except connections.FAILURES as error:
         raise StartError(f"the database refuses: {connections.error_message(error)}") from error
-    return history.PostgresHistory(database, lambda: None), info.cluster_id
+    return history.PostgresHistory(server, lambda: None), server.cluster_id
 
 
 # --- for recoveries ---------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from typing import Final
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
+from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
 from raftq_cluster.core.queries import AllSettings, Time
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history import eviction, store
@@ -39,6 +40,12 @@ REPAIR_TURNS: Final = 200  # transactions for each token's deletions, before the
 EXPIRY_INTERVAL_S: Final = 60.0
 MAX_MEMORY_BYTES: Final = 64 * 2**20  # the size limit of a history without a disk
 _QUICK_JOURNAL_BYTES: Final = 64 * 2**10  # in one write
+_FAILURES: Final = {  # by background job
+    "write": "new jobs may be missing from the history",
+    "repair": "the job history cannot be repaired",
+    "purge": "the job history cannot be purged",
+    "expire": "old records of the job history cannot be deleted",
+}
 _log: Final = logging.getLogger(__name__)
 
 
@@ -74,7 +81,7 @@ class History:
         self._writing = asyncio.Lock()
         self._has_batch = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._failures: dict[str, str] = {}  # background job -> why its last run failed
+        self._failures = {job: LastingFailure(what) for job, what in _FAILURES.items()}
 
     def restart(self, index: int, now_ms: int) -> None:
         """See ``EventListener.restart``."""
@@ -126,12 +133,16 @@ class History:
             raise BackendError(UNKNOWN, detail) from error
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning if the history cannot be written, or erased records are overdue."""
+        """Yield a warning if a background job fails, or erased records are overdue."""
         yield from self._purging.warnings()
         if self._database.refusal:
             yield self._database.refusal
-        elif "write" in self._failures and self._recorder.has_events():
-            yield f"new jobs may be missing from the history: {self._failures['write']}"
+            return
+        write, *others = self._failures.values()
+        if write.message and self._recorder.has_events():
+            yield write.message
+        if self._backend.status().ready:  # otherwise they only repeat the outage
+            yield from warnings_of(*others)
 
     # --- background work ----------------------------------------------------------------------
 
@@ -158,7 +169,7 @@ class History:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if tasks and not self._failures.get("write"):
+        if tasks and not self._failures["write"].message:
             with suppress(BackendError):  # the next start finds a gap
                 await self.write()
         await self._database.close()
@@ -166,20 +177,19 @@ class History:
     async def _repeat(
         self, name: str, job: Callable[[], Awaitable[None]], pause: Callable[[], Awaitable[object]]
     ) -> None:
+        failure = self._failures[name]
         while True:
             await pause()
             try:
                 await job()
+            except BackendError as error:  # a backend that is unavailable logs that itself
+                failure.note(error, logging.INFO)
             except Exception as error:  # noqa: BLE001 - the history must never stop a node
-                if name not in self._failures:
-                    # A backend that is unavailable reports that itself, and ``warnings`` the consequence.
-                    is_bug = not isinstance(error, BackendError)
-                    level = logging.ERROR if is_bug else logging.INFO
-                    _log.log(level, "the job history cannot %s: %s", name, error, exc_info=is_bug)
-                self._failures[name] = str(error)
-                await asyncio.sleep(WRITE_INTERVAL_S)
+                failure.note_bug(error)
             else:
-                self._failures.pop(name, None)
+                failure.clear()
+                continue
+            await asyncio.sleep(WRITE_INTERVAL_S)
 
     async def _wait_for_batch(self) -> None:
         """Wait until a write is due.

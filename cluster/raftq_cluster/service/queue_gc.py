@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftq_cluster.backends.api import Backend, BackendError
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Collected, Outcome
@@ -35,6 +36,7 @@ class Collector:
         self._sleep = sleep
         self._task: asyncio.Task[None] | None = None
         self._query_number = 0  # tells the state machine which of the names to examine next
+        self.failure = LastingFailure("expired queues cannot be collected")
         self.tasks = 0  # deleted so far
         self.docs = 0  # deleted so far
         self.malformed = 0  # names with ``gc=`` and no valid time, at the last query
@@ -54,7 +56,11 @@ class Collector:
     async def _run(self) -> None:
         while True:
             await self._sleep(INTERVAL_S)
-            await self.sweep()
+            try:
+                await self.sweep()
+                self.failure.clear()
+            except Exception as error:  # noqa: BLE001 - the next sweep tries again
+                self.failure.note_bug(error)
 
     async def sweep(self) -> None:
         """If this node is the leader, delete batchs until one deletes nothing. The next sweep finds what is left."""

@@ -43,6 +43,7 @@ from raftq_cluster.backends.api import (
     Verification,
     WorkerStatus,
 )
+from raftq_cluster.backends.lasting_failure import warnings_of
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Claim, Forget, Operation, can_grow, starts_work
@@ -114,6 +115,7 @@ class Service:
         self.warning_sources: list[Callable[[], Iterable[str]]] = [
             self.storage.warnings,
             self._waiters.workers.warnings,
+            partial(warnings_of, self.collector.failure),
         ]
         self.temporary_folder: Path | None = None  # for large files; None means the system's
         self._stopping = False
@@ -386,10 +388,11 @@ class Service:
         )
 
     def _own_warnings(self) -> tuple[str, ...]:
-        """Return the warnings that the backend does not know itself. It publishes them to the other nodes."""
-        warnings = [warning for source in self.warning_sources for warning in source()]
-        if damaged := self._backend.status().damaged_tasks:
-            warnings.insert(0, _damage_warning(damaged))
+        """Return the warnings about this node alone. The backend publishes them to the other nodes."""
+        status = self._backend.status()
+        warnings = [_damage_warning(status.damaged_tasks)] if status.damaged_tasks else []
+        warnings += status.failures
+        warnings += [warning for source in self.warning_sources for warning in source()]
         # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
         return tuple(
             warning[:MAX_WARNING_CHARS].encode(errors="replace").decode().replace("\0", "?")

@@ -16,6 +16,7 @@ import structlog
 
 from raftq.wire.codes import CODES
 from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
+from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE
@@ -47,6 +48,7 @@ class Mover:
     """Runs the moves of this node's shard while the node is its leader. ``own`` is the service of that shard."""
 
     def __init__(self, own: Service, router: Router) -> None:
+        self._failure = LastingFailure("prefixes cannot move between shards")
         self._own, self._router, self._owners = own, router, router.owners
         self._orphan = ""  # a queue or namespace in this shard that belongs to another
         self._changed = asyncio.Event()
@@ -60,11 +62,15 @@ class Mover:
     def warnings(self) -> list[str]:
         """Return warnings about prefixes that clients wait for, and about orphaned data."""
         why = f"is still in the shard {self._owners.own} and belongs to another, so its tasks and docs are unreachable"
-        return [f"{self._orphan} {why}"] * bool(self._orphan) + [
-            f"the prefix {row.prefix} is moving to the shard {row.target}, and its clients wait"
-            for row in self._own.prefixes()
-            if row.phase in (prefixes.FENCED, prefixes.RELEASED)
-        ]
+        return (
+            [*warnings_of(self._failure)]
+            + [f"{self._orphan} {why}"] * bool(self._orphan)
+            + [
+                f"the prefix {row.prefix} is moving to the shard {row.target}, and its clients wait"
+                for row in self._own.prefixes()
+                if row.phase in (prefixes.FENCED, prefixes.RELEASED)
+            ]
+        )
 
     # --- requests of clients ----------------------------------------------------------------------
 
@@ -135,13 +141,14 @@ class Mover:
     async def _try_to_advance(self, row: PrefixRow) -> None:
         try:
             await self._advance(row)
+            self._failure.clear()
         except Refusal as refusal:
             if row.phase == prefixes.FENCED and refusal.code not in _RETRIED_CODES:
                 _log.warning("a move is cancelled", prefix=row.prefix, why=refusal.detail)
                 with suppress(Refusal):
                     await self._step(row.owner, "cancel", row, reason=refusal.detail)
-        except Exception:  # noqa: BLE001 - the next round tries again
-            _log.exception("a step of a move failed", prefix=row.prefix)
+        except Exception as error:  # noqa: BLE001 - the next round tries again
+            self._failure.note_bug(error)
 
     async def _advance(self, row: PrefixRow) -> None:
         """Take the next step for a row of this shard, if the other shard is ready for it."""

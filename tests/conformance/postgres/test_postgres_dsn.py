@@ -39,7 +39,7 @@ async def test_connect_reports_read_only_server() -> None:
 def silent_port(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """A port that accepts connections and never responds. Waiting for it would exceed the test's timeout."""
     monkeypatch.setenv("PGCONNECT_TIMEOUT", "3600")
-    monkeypatch.setattr(connections, "STAGGER_S", 0.01)
+    monkeypatch.setattr(connections, "WAIT_S", 0.01)
     monkeypatch.setattr(connections, "RETRY_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield listener.getsockname()[1]

@@ -16,6 +16,7 @@ from raftq_cluster.backends import readiness
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.postgres import backend, snapshots
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.machine import Machine
@@ -282,9 +283,9 @@ async def test_node_waits_for_killed_server(database: Database) -> None:
 async def test_snapshot_left_to_other_node_keeps_last_write_duration(
     database: Database,
 ) -> None:
-    writer = snapshots.SnapshotWriter(database)
+    writer = snapshots.SnapshotWriter(Primary(database))
     writer._last_write_s = 20.0
     async with person_at(database) as other, other.transaction():
         assert await other.fetchval(snapshots._LOCK.format(schema=database.schema))
-        await writer._write(Machine().snapshot(), 1, snapshots.START, 0)
+        await writer._write(Machine().snapshot(), 1, snapshots.START)
     assert writer._last_write_s == 20.0

@@ -20,6 +20,7 @@ from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.log_connection import TASKS, LogConnection
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Modified
@@ -122,7 +123,7 @@ async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, perso
     """The first task is committed behind the cursor of a pass, and the second is inserted ahead of it."""
     monkeypatch.setattr(inbox, "MAX_TASKS", 1)
     admit, logged = SqlInsertValidator(Limits()), []
-    reader, log = inbox.Inbox(admit), LogConnection(database, NEWEST)
+    reader, log = inbox.Inbox(admit), LogConnection(Primary(database), NEWEST)
     async with person_at(database) as client, node_over(database) as idle:
         load = idle.backend.load()
         await idle.backend.stop()
@@ -263,7 +264,7 @@ async def test_append_takes_no_tasks_for_a_node_that_has_not_seen_an_import(data
     table = TaskTable()
     table.insert("/a", "imported")
     begin, *_ = cut(table.machine).steps()
-    log = LogConnection(database, NEWEST)
+    log = LogConnection(Primary(database), NEWEST)
     async with node_over(database) as node:
         await node.do(op.Tick())
         before_import = node.backend._position
@@ -332,7 +333,9 @@ async def test_inbox_keeps_tasks_over_the_cap_of_their_prefix(database, person):
         node = Subject(PlainNode(backend))
         await until(lambda: "other" in ids_of(node))
         assert (ids_of(node), await count(person, database, "inbox")) == (["t1", "t2", "other"], 3)
-        assert "storage quota of /a" in backend.status().warnings[0]
+        (warning,) = backend.status().warnings  # which every token can read
+        assert "storage quota" in warning
+        assert "/a" not in warning
         await until(lambda: person.fetchval(f"SELECT full_prefixes FROM {database.schema}.store"))
         with pytest.raises(asyncpg.ConfigurationLimitExceededError, match="storage quota"):
             await insert(person, "/a/more", 1, schema=database.schema)
@@ -430,9 +433,12 @@ async def test_node_rejects_what_the_api_rejects_and_keeps_the_row(
 
 
 async def test_status_warns_of_rejected_tasks_until_they_are_deleted(database, person):
-    await insert(person, "/a", 1, id="a\u0378", schema=database.schema)  # an unassigned code point
+    await insert(person, "/secret\u0378", 1, schema=database.schema)  # an unassigned code point
     async with node_over(database) as node:
         await until(lambda: node.backend.status().warnings)
         assert f"{database.schema}.rejected" in node.backend.status().warnings[0]
+        # Every token can read it, and a reason can name a queue.
+        reason = await person.fetchval(f"SELECT reason FROM {database.schema}.rejected")
+        assert reason not in node.backend.status().warnings[0]
         await person.execute(f"DELETE FROM {database.schema}.rejected")
         await until(lambda: not node.backend.status().warnings)

@@ -12,6 +12,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     LogConnection,
     Position,
 )
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.core.rules import NEWEST
 
 pytestmark = pytest.mark.asyncio
@@ -23,7 +24,12 @@ FROM {0}.log, generate_series(3, $1) n WHERE index = 1
 
 async def append_over_new_connection(database: Database) -> list[bytes]:
     """Append a batch as a node that has applied nothing, and return the entries before it."""
-    log, batch, after, entries = LogConnection(database, NEWEST), Batch([], [], 0), START, []
+    log, batch, after, entries = (
+        LogConnection(Primary(database), NEWEST),
+        Batch([], [], 0),
+        START,
+        [],
+    )
     await log.open()
     while after.id != batch.id:
         rows = await log.append(after, batch, None, None)

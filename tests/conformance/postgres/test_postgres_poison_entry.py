@@ -16,6 +16,7 @@ from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.poison_entry import Recovery
 from raftq_cluster.backends.postgres import recovery
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.config import StartError
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Modified, NotDone
@@ -127,7 +128,7 @@ async def test_replace_log_refuses_a_log_that_has_grown_since_the_replay(
             await poison(database)
             index = await person.fetchval(f"SELECT max(index) FROM {database.schema}.log")
             decisions = Recovery(index, builds_rows=True)
-            replayed = await recovery.replay(person, database, decisions, None)
+            replayed = await recovery.replay(person, Primary(database), decisions, None)
         async with node_over(database) as node:
             await node.do(put("later"))
         with pytest.raises(StartError, match="the log has changed during the recovery"):

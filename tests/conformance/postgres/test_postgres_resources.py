@@ -12,6 +12,7 @@ from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.backends.postgres.log_connection import START, LogConnection
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -39,7 +40,7 @@ async def test_snapshot_load_leaves_no_session_state_behind_a_pooler(
 
     with monkeypatch.context() as patch:
         patch.setattr(Connection, "close", keep)
-        await snapshots.load(database._replace(listens=False), 0)
+        await snapshots.load(Primary(database._replace(listens=False)))
     (connection,) = kept
     connection._set_timeouts = "SELECT"  # the query would list its own local settings
     assert await connection.fetch(SESSION_STATE) == []
@@ -52,7 +53,7 @@ async def test_append_that_waits_is_ended_by_the_server(
     database: Database, lock: str, listens: bool
 ) -> None:
     """A server process that waits does not notice that the node has closed its socket."""
-    log = LogConnection(database._replace(listens=listens), NEWEST)
+    log = LogConnection(Primary(database._replace(listens=listens)), NEWEST)
     await log.open()
     log._connection._set_timeouts = log._connection._set_timeouts.replace("5600", "80")
     if listens:
@@ -70,7 +71,7 @@ async def test_open_names_the_process_that_holds_the_lock(
     async with person_at(database) as person, person.transaction():
         await person.execute(f"SELECT {database.schema}.lock_log()")
         with pytest.raises(StartError, match=f"process {person.get_server_pid()} holds the lock"):
-            await LogConnection(database, NEWEST).open()
+            await LogConnection(Primary(database), NEWEST).open()
 
 
 async def test_log_is_bounded_in_bytes_while_the_queue_is_empty(

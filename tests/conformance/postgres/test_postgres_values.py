@@ -122,7 +122,7 @@ async def test_snapshot_never_replaces_a_later_one(database, person):
         await put(node, "a")
         earlier, position = node.backend._machine.snapshot(), node.backend._position
         await take_snapshot(node)
-        await node.backend._snapshots._write(earlier, 1, position, 0)
+        await node.backend._snapshots._write(earlier, 1, position)
         assert await person.fetchval("SELECT index FROM snapshot") > position.log_index
 
 
@@ -193,17 +193,22 @@ async def test_damaged_value_is_named_and_harms_no_other_task(database, person, 
         assert (await node.backend.verify(0)).members[0].state == "damaged"
 
 
-async def test_claim_is_unknown_while_values_are_locked_and_inserts_continue(
+async def test_claim_is_unknown_when_its_value_is_locked_and_then_the_node_leases_nothing(
     database, person, monkeypatch
 ):
+    monkeypatch.setattr(values, "CHECK_S", float("inf"))
     keyed = claim("/a")._replace(header=header("k", b"m"))
     async with node_over(database, spills_all=True) as node:
-        await put(node, "a")
+        await put(node, "ab")
+        await listed(node)
         async with person.transaction():
             await person.execute("LOCK TABLE value")
             with monkeypatch.context() as hasty:
                 hasty.setattr(values, "READ_TIMEOUT_S", 0.01)
                 assert (await node.do(keyed)).code == "outcome_unknown"
-            await put(node, "b")
-        assert [row.value for row in (await node.do(keyed)).tasks] == [large("a")]
-        assert await listed(node) == {"a": large("a"), "b": large("b")}
+            await until(lambda: node.backend._values.failure.message)
+            assert (await node.do(claim("/a"))).code == "unavailable"
+            assert not node.backend.status().ready
+        await until(lambda: node.backend.status().ready)
+        rows = [*(await node.do(keyed)).tasks, *(await node.do(claim("/a"))).tasks]
+        assert sorted(row.value for row in rows) == [large("a"), large("b")]

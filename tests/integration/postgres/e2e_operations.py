@@ -111,6 +111,29 @@ async def test_node_restarts_behind_pgbouncer_and_leaves_no_session_state(server
         pooler.kill()
 
 
+async def test_node_finds_promoted_standby_behind_its_own_pgbouncer(tmp_path):
+    """PgBouncer 1.18 keeps greeting clients with the ``in_hot_standby`` of its first server connection (its issue 859)."""
+    async with PostgresPair(is_synchronous=False) as pair:
+        poolers = [Pooler(tmp_path, server.port) for server in (pair.primary, pair.standby)]
+        hosts = ",".join(f"127.0.0.1:{pooler.port}" for pooler in poolers)
+        dsn = f"postgresql://raftq@{hosts}/postgres?target_session_attrs=read-write"
+        try:
+            for pooler in poolers:
+                pooler.start()
+            async with node_over(Database(dsn, listens=False)) as node:
+                assert isinstance(await node.do(insert("before")), Modified)
+                await pair.catch_up()
+                pair.primary.crash()
+                poolers[0].kill()
+                await until(lambda: not node.backend.status().ready)
+                await pair.promote()
+                await until(lambda: node.backend.status().ready)
+                assert await finish_all(node, "/a") == ["before"]
+        finally:
+            for pooler in poolers:
+                pooler.kill()
+
+
 async def test_restore_without_system_identifier_delivers_each_task_once(
     server, other_server, tmp_path
 ):

@@ -14,12 +14,14 @@ import structlog
 from tests.chaos.load import Load
 from tests.chaos.networks.api import HTTP
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import node_over
+from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.postgres.standby import PostgresPair
 from tests.support.processes.node import NodeProcess
 from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.postgres import primary
+from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.log_rows import SERIALS_SKIPPED
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -30,6 +32,9 @@ pytestmark = pytest.mark.asyncio
 CALLS = 300  # before the primary dies, and after
 WAIT_S = 60.0
 WAITS_FOR_STANDBY = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND pid <> $1"
+TERMINATE_OTHERS = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'
+"""
 
 
 def insert(id_: str, queue: str = "/a", **fields: Any) -> op.Modify:
@@ -184,31 +189,51 @@ async def test_failover_applies_unreplicated_commit_once() -> None:
         assert sorted(row.id for row in rows) == ["x", "y"]
 
 
-async def test_replaced_primary_is_not_written_to_on_return() -> None:
-    async with PostgresPair(is_synchronous=False) as pair, node_over(pair.place) as subject:
+async def ids_at(subject: Subject) -> dict[str, bytes]:
+    rows = await asked(subject, queries.Tasks("/a", "", (), 9, omit_values=False))
+    return {row.id: row.value for row in rows}
+
+
+def task(id_: str) -> op.Modify:
+    return insert(id_, value=id_.encode(), encoding=op.BYTES)
+
+
+async def test_replaced_primary_is_not_used_on_return() -> None:
+    async with PostgresPair(is_synchronous=False) as pair, AsyncExitStack() as stack:
+        subject = await stack.enter_async_context(node_over(pair.place, spills_all=True))
         await subject.do(insert("x"))
         await pair.catch_up()
-        pair.primary.kill()
+        pair.primary.crash()
         await pair.promote()
-        await done(subject, insert("y"))
-        async with asyncio.timeout(WAIT_S):
-            while True:  # its children hold its memory for a moment
-                try:
-                    await asyncio.to_thread(pair.primary.start)
-                    break
-                except AssertionError:
-                    await asyncio.sleep(0.1)
-        # All connections end; the old primary is named first.
-        for server in (pair.standby, pair.primary):
-            person = await asyncpg.connect(server.dsn)
-            await person.execute(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-                " WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'"
-            )
-            await person.close()
-        outcome = await subject.do(insert("z"))
-        assert isinstance(outcome, NotDone)
-        pair.primary.kill()
-        await done(subject, insert("w"))
-        rows = await asked(subject, queries.Tasks("/a", "", (), 9, omit_values=True))
-        assert sorted(row.id for row in rows) == ["w", "x", "y"]
+        await done(subject, task("y"))
+        pair.primary.start()  # it is named first
+        old = await stack.enter_async_context(person_at(Database(pair.primary.dsn)))
+        entries = await old.fetchval("SELECT count(*) FROM raftq.log")
+        async with person_at(Database(pair.standby.dsn)) as new:
+            await new.execute(TERMINATE_OTHERS)
+        await done(subject, task("z"))
+        started = await stack.enter_async_context(node_over(pair.place))
+        for node in (subject, started):
+            assert await ids_at(node) == {"x": b"", "y": b"y", "z": b"z"}
+        assert not await old.fetch("SELECT FROM raftq.member")
+
+        pair.standby.crash()
+        await until(lambda: "another server has taken over" in subject.backend.status().outage)
+        assert await old.fetchval("SELECT count(*) FROM raftq.log") == entries
+
+
+@pytest.mark.parametrize("is_synchronous", [True, False])
+async def test_node_leaves_running_primary_for_promoted_standby(
+    is_synchronous: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(primary, "WATCH_S", 0.05)
+    async with PostgresPair(is_synchronous=is_synchronous) as pair, node_over(pair.place) as node:
+        await node.do(task("x"))
+        await pair.catch_up()
+        await pair.promote()
+        async with person_at(Database(pair.standby.dsn)) as new:
+            await until(lambda: new.fetch("SELECT FROM raftq.log WHERE kind = 2"))
+            await done(node, task("y"))
+            await until(lambda: new.fetch("SELECT FROM raftq.member"))
+        pair.primary.crash()
+        assert await ids_at(node) == {"x": b"x", "y": b"y"}

@@ -34,7 +34,7 @@ class Pooler:
     def __init__(self, folder: Path, server_port: int, size: int = 10) -> None:
         self.port = free_ports(1)[0]
         self.dsn = f"postgresql://raftq@127.0.0.1:{self.port}/postgres"
-        self._config = folder / "pgbouncer.ini"
+        self._config = folder / f"pgbouncer-{self.port}.ini"
         self._config.write_text(_CONFIG.format(server_port=server_port, port=self.port, size=size))
         self._child: subprocess.Popen[bytes] | None = None
 

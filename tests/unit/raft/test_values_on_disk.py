@@ -13,13 +13,17 @@ import pytest
 import pytest_asyncio
 from tests.support.state_machine.task_table import configure
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.raft_cluster import until
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put, take
 
+from raftq_cluster.backends import lasting_failure
 from raftq_cluster.backends.api import DAMAGED, SAME, BackendError
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
+from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.backends.raft.storage import value_files
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
+from raftq_cluster.backends.raft.values import reader
 from raftq_cluster.backends.values import loading, references
 from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.config import StartError
@@ -413,6 +417,40 @@ async def test_claim_omits_damaged_value_and_node_reports_it(node: RaftNode) -> 
     await node.do(drop("t1")._replace(claimant=take().claimant))
     await settle(node)
     assert node.backend.status().damaged_tasks == ()
+
+
+@pytest.mark.asyncio
+async def test_node_that_cannot_open_value_files_leases_nothing_until_it_can(
+    node: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lasting_failure, "LASTING_S", 0.0)
+    monkeypatch.setattr(reader, "DESCRIPTOR_TRIES", 1)
+    monkeypatch.setattr(reader, "DESCRIPTOR_RETRY_S", 0.0)
+    node.disk.faults.append(Fault("open", errno.EMFILE, name=".val"))
+    with pytest.raises(BackendError, match="cannot be read by this node now"):
+        await values_of(node)
+    await until(lambda: not node.backend.status().ready)
+    status = node.backend.status()
+    assert status.outage.startswith("values cannot be read")
+    assert status.failures == (status.outage,)
+    assert (await node.do(take())).outcomes[0].code == "unavailable"
+    await settle(node)
+    await until(lambda: node.backend.status().ready)
+    assert [row.claims for row in (await node.do(take())).outcomes[0].tasks] == [1]
+
+
+@pytest.mark.asyncio
+async def test_status_reports_snapshots_that_keep_failing(
+    node: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lasting_failure, "LASTING_S", 0.0)
+    monkeypatch.setattr(compaction, "RETRY_S", 0.0)
+    node.disk.faults.append(Fault("write", errno.ENOSPC, name=".snap", times=99))
+    await snapshot(node)
+    assert "no space for a snapshot" in Service(node.backend).cluster().warnings[0]
+    node.disk.faults.clear()
+    await snapshot(node)
+    assert node.backend.status().failures == ()
 
 
 @pytest.mark.asyncio

@@ -1,11 +1,11 @@
-"""Connect to the primary among the addresses of a connection string. No message contains a password."""
+"""Connect to the newest primary among the addresses of a connection string. No message contains a password."""
 
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
-from typing import Any, Final, NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import psycopg
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
@@ -19,12 +19,15 @@ STATEMENT_S: Final = 7.0
 # The server ends a statement after this part of the node's timeout. A server process that waits does not notice a closed
 # socket, so each retry would otherwise leave one behind. This never cancels a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
-STAGGER_S: Final = 0.25  # the head start of each address over the next, as in RFC 8305
+WAIT_S: Final = (
+    5.0  # for the other addresses after one has passed, because they may have a newer epoch
+)
 RETRY_S: Final = 0.5  # between attempts at an address that refuses, while another is silent
 SCHEMA: Final = "raftq"
+# Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
+SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 # These apply unless the user sets them. With the last four, the kernel closes a connection to a dead machine after 5 s.
 _DEFAULTS: Final = {
-    "target_session_attrs": "read-write",
     "connect_timeout": 5,
     "keepalives_idle": 2,
     "keepalives_interval": 1,
@@ -45,14 +48,29 @@ SET statement_timeout = {timeout_ms}; SET lock_timeout = 0; SET idle_in_transact
 SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; SET tcp_user_timeout = '30s'
 """
 
+# libpq's ``target_session_attrs`` trusts the greeting, and PgBouncer repeats that of a standby after its promotion.
+_HELLO: Final = """
+SELECT current_setting('transaction_read_only')::boolean,
+    EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'log') AND EXISTS (
+        SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = $1 AND proname = 'check_server')
+"""
+_RANK: Final = (
+    "SELECT epoch, server <> {schema}.server() FROM {schema}.log ORDER BY index DESC LIMIT 1"
+)
+
 _INVALID_DSN: Final = (
     "--postgres-dsn is not a connection string: use 'host=HOST user=USER dbname=NAME', or"
     " postgresql://USER@HOST:PORT/NAME with percent-encoded special characters in the password"
 )
+_CANNOT_CONNECT: Final = "--postgres-dsn: cannot connect: "
+_READ_ONLY: Final = "the server is read-only"
 _NO_PRIMARY: Final = (
     "--postgres-dsn: none of its servers accepts writes (each is a standby, or has default_transaction_read_only"
     " on); name the primary, or all hosts"
 )
+
+Address: TypeAlias = dict[str, Any]  # libpq's options for one address of one host
+_Check: TypeAlias = Callable[[Connection], Awaitable[None]]
 
 
 class Database(NamedTuple):
@@ -71,24 +89,159 @@ class Database(NamedTuple):
         return int((self.statement_s or 0) * _SERVER_SHARE * 1000)
 
 
+class UnfinishedRestoreError(StartError):
+    """The schema is incomplete, as it is while a dump is being restored."""
+
+
+class Rank(NamedTuple):
+    """How new the log of a server is. A greater one is newer."""
+
+    epoch: int = 0  # of the last entry; 0 if there is none
+    is_promoted: bool = (
+        False  # another server wrote that entry, so this one will begin a higher epoch
+    )
+
+
+class Host(NamedTuple):
+    """An address that has passed all checks, with an open connection."""
+
+    address: Address
+    rank: Rank
+    connection: Connection
+
+
 async def connect(database: Database) -> Connection:
-    """Open a connection.
+    """Connect to the writable server with the newest log, whatever the state of its schema.
 
     Raises:
         StartError: the connection string is invalid, or each server is unreachable, read-only, or refuses.
     """
-    try:
-        options = await asyncio.to_thread(_options, database)
-        opened = await _first_to_accept(await conninfo_attempts_async(options))
-        pid, timeout_ms = opened.info.backend_pid, database.server_timeout_ms
-        connection = Connection(
-            opened, database.statement_s, timeout_ms, has_session=database.listens
-        )
-        if database.listens and database.statement_s is not None:
-            await connection.execute(_SET_SESSION.format(pid=pid, timeout_ms=timeout_ms))
-    except (*FAILURES, UnicodeError) as error:
-        raise StartError(f"--postgres-dsn: cannot connect: {error_message(error)}") from error
+    return (await newest_host(database, lambda _: asyncio.sleep(0), WAIT_S)).connection
+
+
+async def connect_to(database: Database, address: Address) -> Connection:
+    """Connect to one address. Raises ``FAILURES``."""
+    opened = await psycopg.AsyncConnection.connect(**address)
+    pid, timeout_ms = opened.info.backend_pid, database.server_timeout_ms
+    connection = Connection(opened, database.statement_s, timeout_ms, has_session=database.listens)
+    if database.listens and database.statement_s is not None:
+        await connection.execute(_SET_SESSION.format(pid=pid, timeout_ms=timeout_ms))
     return connection
+
+
+async def newest_host(
+    database: Database, check: _Check, wait_s: float, skipped: Address | None = None
+) -> Host:
+    """Return the writable host with the newest log, or the first of several.
+
+    Args:
+        database: the database and the schema.
+        check: raises ``StartError`` or ``FAILURES`` for a host that cannot be used. No older one is used in its place.
+        wait_s: how long to wait for the other addresses after one has passed.
+        skipped: an address not to try.
+
+    Raises:
+        StartError: as :func:`connect`, or from ``check``.
+    """
+    try:
+        addresses = await conninfo_attempts_async(await asyncio.to_thread(_options, database))
+    except (*FAILURES, UnicodeError) as error:
+        raise StartError(_CANNOT_CONNECT + error_message(error)) from error
+    attempts = [_Attempt(address) for address in addresses if address != skipped]
+    try:
+        await _try_all(attempts, database, check, wait_s)
+        ranked = [attempt for attempt in attempts if attempt.rank is not None]
+        best = max(ranked, key=lambda it: (it.rank, it.connection is not None), default=None)
+        if best is None or best.rank is None or best.connection is None:
+            raise _search_error(attempts, best)
+        connection, best.connection = best.connection, None
+        return Host(best.address, best.rank, connection)
+    finally:
+        for attempt in attempts:
+            if attempt.connection is not None:
+                attempt.connection.close()
+
+
+class _Attempt:
+    """What one address has last answered."""
+
+    def __init__(self, address: Address) -> None:
+        self.address = address
+        self.rank: Rank | None = None  # known if it is writable
+        self.connection: Connection | None = None  # if it has passed
+        self.error: Exception | None = None
+
+    async def run(self, database: Database, check: _Check) -> None:
+        connection = rank = None
+        try:
+            connection = await connect_to(database, self.address)
+            self.rank = rank = await _rank_of(connection, database.schema)
+            await check(connection)
+            self.connection, self.error, connection = connection, None, None
+        except (*FAILURES, UnicodeError, StartError) as error:
+            self.rank, self.error = rank, error
+        finally:
+            if connection is not None:
+                connection.close()
+
+
+async def _rank_of(connection: Connection, schema: str) -> Rank:
+    """Return the rank of a server, or raise ``StartError`` if it is read-only."""
+    ((is_read_only, has_log),) = await connection.fetch(_HELLO, schema)
+    if is_read_only:
+        raise StartError(_READ_ONLY)
+    rows = (
+        await connection.fetch(_RANK.format(schema=schema))
+        if has_log and SCHEMA_NAME.fullmatch(schema)
+        else ()
+    )
+    return Rank(*rows[0]) if rows else Rank()
+
+
+async def _try_all(
+    attempts: list[_Attempt], database: Database, check: _Check, wait_s: float
+) -> None:
+    """Try all addresses concurrently, until each has answered or ``wait_s`` after one has passed.
+
+    libpq tries them in turn, so a silent one would delay every connection by ``connect_timeout``. An address that
+    refuses is tried again meanwhile, because it may be a standby that is being promoted.
+    """
+    loop = asyncio.get_running_loop()
+
+    async def keep_trying(attempt: _Attempt) -> None:
+        while True:
+            await attempt.run(database, check)
+            if not deadline.expired():
+                if all(it.connection or it.error for it in attempts):
+                    deadline.reschedule(loop.time())
+                elif attempt.connection and deadline.when() is None:
+                    deadline.reschedule(loop.time() + wait_s)
+            if attempt.connection:
+                return
+            await asyncio.sleep(RETRY_S)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as group:
+            for attempt in attempts:
+                group.create_task(keep_trying(attempt))
+
+
+def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError:
+    """Return the error of a search. ``best`` is the writable host with the newest log, which has failed a check."""
+    errors = {attempt: error_message(attempt.error) for attempt in attempts if attempt.error}
+    if set(errors.values()) == {_READ_ONLY}:
+        return StartError(_NO_PRIMARY)
+    text = "; ".join(
+        f"{it.address.get('host')}:{it.address.get('port', 5432)}: {error}"
+        if len(attempts) > 1 and not error.startswith("connection failed: ")  # that names the host
+        else error.removeprefix("connection failed: ")
+        for it, error in errors.items()
+    )
+    if best is None:
+        return StartError(_CANNOT_CONNECT + text)
+    return (UnfinishedRestoreError if type(best.error) is UnfinishedRestoreError else StartError)(
+        text
+    )
 
 
 def _options(database: Database) -> dict[str, Any]:
@@ -115,44 +268,12 @@ def _options(database: Database) -> dict[str, Any]:
         if option.val and option.val != option.compiled
         if option.keyword.decode() in {"host", "hostaddr", "port", *_DEFAULTS}
     }
-    fixed = {"fallback_application_name": database.application_name, "client_encoding": "UTF8"}
+    fixed = {
+        "fallback_application_name": database.application_name,
+        "client_encoding": "UTF8",
+        "target_session_attrs": "any",
+    }
     return {**_DEFAULTS, **chosen, **given, **fixed}
-
-
-async def _first_to_accept(addresses: Sequence[dict[str, Any]]) -> psycopg.AsyncConnection[Any]:
-    """Try all addresses concurrently, until one accepts or each has failed.
-
-    libpq tries them in turn, so a silent one would delay every connection by ``connect_timeout``. An address that
-    refuses is tried again meanwhile, because it may be a standby that is being promoted.
-    """
-    opened: list[psycopg.AsyncConnection[Any]] = []
-    errors: dict[int, str] = {}
-
-    async def keep_trying(number: int) -> None:
-        await asyncio.sleep(number * STAGGER_S)
-        while True:
-            try:
-                return opened.append(await psycopg.AsyncConnection.connect(**addresses[number]))
-            except psycopg.Error as error:
-                errors[number] = error_message(error).removeprefix("connection failed: ")
-            if len(errors) == len(addresses):
-                return None
-            await asyncio.sleep(RETRY_S)
-
-    attempts = [asyncio.create_task(keep_trying(number)) for number in range(len(addresses))]
-    try:
-        ended, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
-        ended.pop().result()
-        if opened:
-            return opened.pop(0)
-    finally:
-        for attempt in attempts:
-            attempt.cancel()
-        for spare in opened:
-            spare.pgconn.finish()
-    if all("read-only" in error for error in errors.values()):
-        raise StartError(_NO_PRIMARY)
-    raise ConnectionError("; ".join(errors[number] for number in sorted(errors)))
 
 
 class Session:
@@ -162,6 +283,10 @@ class Session:
         self._open_connection = open_connection
         self._connection: Connection | None = None
         self._lock = asyncio.Lock()
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection is not None and not self._connection.is_closed
 
     @asynccontextmanager
     async def use(self) -> AsyncIterator[Connection]:

@@ -17,6 +17,7 @@ from psycopg.pq import DiagnosticField, ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 
 _MAX_PREPARED: Final = 100  # further statements of a connection are parsed each time
+_LOST: Final = "the connection was lost"
 _SET_TIMEOUTS: Final = (
     "SELECT set_config('statement_timeout', '{}', true), set_config('lock_timeout', '0', true)"
 )
@@ -122,6 +123,8 @@ class Connection:
 
     async def _round_trip(self, send: Callable[..., None], *arguments: Any) -> PGresult:
         """Call ``send``, and return the last result once the server is ready for more, and so has committed."""
+        if self.is_closed:
+            raise ConnectionError(_LOST)
         libpq, results = self._libpq, list[PGresult]()
         try:
             send(*arguments)
@@ -150,7 +153,7 @@ class Connection:
                 self._loop.add_writer(self._socket, self._on_writable)
             self._has_progressed.clear()
             await self._has_progressed.wait()
-        raise ConnectionError("the connection was lost")
+        raise ConnectionError(_LOST)
 
     def _on_writable(self) -> None:
         self._loop.remove_writer(self._socket)

@@ -12,14 +12,9 @@ from itertools import count
 from typing import Any, Final, TypeAlias, TypeVar
 
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
-from raftq_cluster.backends.postgres.connections import (
-    FAILURES,
-    Database,
-    Session,
-    connect,
-    error_message,
-)
+from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
 from raftq_cluster.backends.postgres.log_connection import Position
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.postgres.schema import in_schema
 from raftq_cluster.config import StartError
 
@@ -35,12 +30,12 @@ class PostgresHistory:
     rows of lost entries would take the place of those that follow. It is None for a command that runs no node.
     """
 
-    def __init__(self, database: Database, position: Callable[[], Position | None]) -> None:
+    def __init__(self, primary: Primary, position: Callable[[], Position | None]) -> None:
         self.used_bytes = 0
         self._position = position
-        self._schema = database.schema
-        self._reader = Session(lambda: connect(database))
-        self._writer = Session(lambda: connect(database))
+        self._schema = primary.database.schema
+        self._reader = Session(primary.connect)
+        self._writer = Session(primary.connect)
 
     async def read(self, generator: _SqlGenerator[T]) -> T:
         return await self._run(self._reader, "REPEATABLE READ READ ONLY", generator)

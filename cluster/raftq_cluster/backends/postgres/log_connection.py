@@ -12,11 +12,10 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from raftq_cluster.backends.freezes import FreezeDetector
-from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.batches import Batch
-from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.backends.postgres.inbox import InboxBatch
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick
@@ -40,10 +39,6 @@ AFTER_GAP: Final = encode_entry(1, 0, [encode_segment([Tick()])])
 # The SQLSTATE codes that the SQL functions raise.
 _NOT_IN_LOG: Final = "RQ003"
 _FORMAT_TOO_NEW: Final = "RQ004"
-_CHECK_SERVER: Final = """
-SELECT current_setting('transaction_isolation'),
-    (SELECT {schema}.check_server(server, epoch, $1) FROM {schema}.log ORDER BY index DESC LIMIT 1)
-"""
 # The server process that holds the lock of the log, if its transaction is older than the timeout of a statement.
 _STUCK_PROCESS: Final = """
 SELECT a.pid, coalesce(a.wait_event, a.state) FROM {schema}.lock k JOIN pg_stat_activity a ON a.backend_xid = k.xmax
@@ -86,60 +81,21 @@ class Row(NamedTuple):
     entry: bytes  # may be empty if it is the node's own
 
 
-class StoreInfo(NamedTuple):
-    """What a node reads about the store once, at its start."""
-
-    cluster_id: str = ""
-    durability: str = ""  # for ``Status``
-
-
-async def read_store_info(database: Database) -> StoreInfo:
-    """Read the facts about a store, over a connection of its own."""
-    sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {database.schema}.store"  # noqa: S608 - validated name
-    with closing(await connect(database)) as connection:
-        ((cluster_id, commit),) = await connection.fetch(sql)
-    return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})")
-
-
-async def has_inbox_rows_after(database: Database, drain: Callable[[], Awaitable[None]]) -> bool:
+async def has_inbox_rows_after(primary: Primary, drain: Callable[[], Awaitable[None]]) -> bool:
     """Call ``drain``, and return whether any SQL insert that was committed before is still not in the log.
 
     Uses a connection of its own.
     """
-    with closing(await connect(database)) as connection:
+    sql = _OLDER_INBOX_ROW.format(schema=primary.database.schema)
+    with closing(await primary.connect()) as connection:
         before = await connection.fetchval("SELECT pg_current_snapshot()::text")
         await drain()
-        return bool(await connection.fetch(_OLDER_INBOX_ROW.format(schema=database.schema), before))
+        return bool(await connection.fetch(sql, before))
 
 
 def is_full_reply(rows: Sequence[Row]) -> bool:
     """Return whether one call could not have returned more rows, so that the log may have further entries."""
     return len(rows) >= MAX_ROWS or sum([len(row.entry) for row in rows]) >= MAX_BYTES
-
-
-async def connect(database: Database, seen_epoch: int = 0) -> Connection:
-    """Connect, and check the schema, the isolation level, and that the log is not in an epoch before ``seen_epoch``.
-
-    Raises:
-        FAILURES, StartError: the connection or one of the checks failed.
-    """
-    connection = await connections.connect(database)
-    try:
-        await schema.check(connection, database)
-        sql = _CHECK_SERVER.format(schema=database.schema)
-        _check_isolation(await connection.fetchval(sql, seen_epoch))
-    except StartError:
-        connection.close()
-        raise
-    return connection
-
-
-def _check_isolation(isolation: str) -> None:
-    if isolation != "read committed":
-        raise StartError(
-            f"default_transaction_isolation of the database is {isolation!r}: raftq needs 'read committed',"
-            " for example by ALTER ROLE … SET default_transaction_isolation"
-        )
 
 
 class _NewEntry(NamedTuple):
@@ -162,7 +118,7 @@ class LogConnection:
     Below, ``FAILURES`` stands for the driver's exceptions, which ``connections`` lists.
 
     Args:
-        database: the database and the schema.
+        primary: finds the server, and keeps the highest epoch.
         reads_format: the newest log format that this node can read.
         test_clock: returns ms since 1970, and replaces the database's clock in tests.
         freezes: reports that this process was frozen.
@@ -170,14 +126,14 @@ class LogConnection:
 
     def __init__(
         self,
-        database: Database,
+        primary: Primary,
         reads_format: int,
         test_clock: Callable[[], int] | None = None,
         freezes: FreezeDetector | None = None,
     ) -> None:
         self._freezes = freezes or FreezeDetector()
-        self.database = database
-        self.epoch = 0  # the highest in any entry that this node has received
+        self._primary = primary
+        self.database = database = primary.database
         self._reads_format = reads_format
         self._test_clock = test_clock
         self._connection: Connection | None = None
@@ -198,7 +154,7 @@ class LogConnection:
         if self._connection is not None and not self._connection.is_closed:
             return False
         self.close()
-        self._connection = await connect(self.database, self.epoch)
+        self._connection = await self._primary.find()
         await self._check_lock()
         return True
 
@@ -276,10 +232,10 @@ class LogConnection:
     async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
         # The marker was appended in this session, unless a pooler can switch sessions.
         is_same_server = self.database.listens and not self._needs_marker
-        found = await self._fetch(sql, *after, self.epoch, is_same_server, *values)
+        found = await self._fetch(sql, *after, self._primary.epoch, is_same_server, *values)
         rows = [Row._make(row) for row in found]
         if rows:
-            self.epoch = max(self.epoch, rows[-1].epoch)
+            self._primary.epoch = max(self._primary.epoch, rows[-1].epoch)
         return rows
 
     async def _fetch(self, sql: str, *values: Any) -> Any:

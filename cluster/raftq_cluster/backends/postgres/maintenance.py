@@ -13,12 +13,14 @@ from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
 
-import structlog
 from msgspec import json
 
 from raftq_cluster.backends.api import BackendError, ReadRequest, ReadResult
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
+from raftq_cluster.backends.postgres.primary import Primary
+from raftq_cluster.backends.postgres.schema import empty_table_error
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Queues, Time
@@ -34,17 +36,20 @@ SELECT version, abs(extract(epoch FROM now() - updated_at)) < $1 FROM {schema}.q
 """
 _ROWS: Final = "SELECT {columns} FROM {schema}.queue_stats WHERE name > $1 ORDER BY name LIMIT $2"
 _row_of: Final = attrgetter(*_COLUMNS)
-_log = structlog.get_logger(__name__)
 
 
 class Maintenance:
     """The periodic work of one node, over a connection of its own. ``read`` is ``Backend.read``."""
 
     def __init__(
-        self, session: Session, schema: str, read: Callable[[ReadRequest], Awaitable[ReadResult]]
+        self, primary: Primary, read: Callable[[ReadRequest], Awaitable[ReadResult]]
     ) -> None:
-        self.session = session
-        self._schema = schema
+        self.failures = (
+            LastingFailure("the view of the queues cannot be updated"),
+            LastingFailure("unused values cannot be deleted"),
+        )
+        self._session = Session(primary.connect)
+        self._schema = primary.database.schema
         self._read = read
         self._rows: dict[str, tuple[Any, ...]] = {}  # the table at ``_version``, by queue
         self._version: UUID | None = None
@@ -53,23 +58,28 @@ class Maintenance:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        with closing(self.session):
+        with closing(self._session):
             async with asyncio.TaskGroup() as group:
-                for step in (self.publish, self.delete_values):
-                    group.create_task(self._repeat(step))
+                steps = (self.publish, self.delete_values)
+                for step, failure in zip(steps, self.failures, strict=True):
+                    group.create_task(self._repeat(step, failure))
 
-    async def _repeat(self, step: Callable[[Connection], Awaitable[bool]]) -> None:
+    async def _repeat(
+        self, step: Callable[[Connection], Awaitable[bool]], failure: LastingFailure
+    ) -> None:
         """Call a step at intervals, and at once while it returns that it has more to do."""
-        has_more, last_failure = False, ""
+        has_more = False
         while True:
             await asyncio.sleep(0 if has_more else self._interval_s())
+            has_more = False
             try:
-                async with self.session.use() as connection:
-                    has_more, last_failure = await step(connection), ""
-            except (*FAILURES, StartError, BackendError) as error:
-                has_more, reason = False, error_message(error)
-                if reason != last_failure and not isinstance(error, BackendError):
-                    _log.warning("a database query failed", reason=(last_failure := reason))
+                async with self._session.use() as connection:
+                    has_more = await step(connection)
+                failure.clear()
+            except (*FAILURES, StartError) as error:
+                failure.note(error_message(error))
+            except BackendError:  # an outage or an import, which are reported themselves
+                failure.clear()
 
     def _interval_s(self) -> float:
         return max(INTERVAL_S, len(self._rows) / QUEUES_PER_S)
@@ -79,7 +89,9 @@ class Maintenance:
 
     async def publish(self, connection: Connection) -> bool:
         sql = _VERSION.format(schema=self._schema)
-        ((version, is_recent),) = await connection.fetch(sql, 2 * self._interval_s())
+        if not (rows := await connection.fetch(sql, 2 * self._interval_s())):
+            raise empty_table_error(self._schema, "queue_stats_version")
+        ((version, is_recent),) = rows
         if version != self._version:
             if is_recent:
                 return False

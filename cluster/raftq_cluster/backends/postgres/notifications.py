@@ -15,8 +15,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol, cast
 from uuid import UUID, uuid4
 
-import structlog
-
 from raftq_cluster.backends.api import (
     NO_LIMIT,
     MemberStatus,
@@ -25,9 +23,10 @@ from raftq_cluster.backends.api import (
     WorkersOf,
     WorkerStatus,
 )
-from raftq_cluster.backends.postgres.connections import FAILURES, Database, Session, error_message
+from raftq_cluster.backends.lasting_failure import LastingFailure
+from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
-from raftq_cluster.backends.postgres.log_connection import connect
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.config import StartError
 from raftq_cluster.version import VERSION
@@ -59,14 +58,13 @@ SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, 
 FROM {schema}.member m
 WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} s' ORDER BY m.name, m.session
 """
-# Publishes the limits if they have changed, and describes the rejected tasks.
+# Publishes the limits if they have changed, and returns whether there are rejected tasks.
 _UPDATE_LIMITS: Final = """
 WITH published AS (
     UPDATE {schema}.store SET max_value_bytes = $1, is_full = $2, full_prefixes = $3
     WHERE (max_value_bytes, is_full, full_prefixes) <> ($1, $2, $3))
-SELECT {no_wait}, (SELECT reason FROM {schema}.rejected ORDER BY key DESC LIMIT 1)
+SELECT {no_wait}, EXISTS (SELECT FROM {schema}.rejected)
 """
-_log = structlog.get_logger(__name__)
 
 
 class Peer(NamedTuple):
@@ -134,14 +132,15 @@ class Peers:
     """Exchanges notifications and status with the other nodes that use the same schema.
 
     Args:
-        database: the database and the schema.
+        primary: opens the connection.
         name: this node's name.
         reads_format: the newest log format that this node can read.
         reader: reads the log.
     """
 
-    def __init__(self, database: Database, name: str, reads_format: int, reader: Reader) -> None:
-        self._database = database
+    def __init__(self, primary: Primary, name: str, reads_format: int, reader: Reader) -> None:
+        self._primary = primary
+        self._database = database = primary.database
         self.session = uuid4()
         self.name = name
         self._reads_format = reads_format
@@ -152,8 +151,11 @@ class Peers:
         self._is_reachable = False  # stays True if a cancellation has closed the connection
         self._has_appended = asyncio.Event()
         self._was_notified = asyncio.Event()
-        self._last_failure = ""  # the last failure that was logged
-        self._rejection: str | None = None  # the reason in the newest row of the table ``rejected``
+        self._heartbeats = LastingFailure("heartbeats fail")
+        self._limits = LastingFailure("the limits for SQL inserts cannot be published")
+        self._notices = LastingFailure("the other nodes cannot be notified")
+        self.failures = (self._heartbeats, self._limits, self._notices)
+        self._has_rejected = False  # the table ``rejected`` has rows
         self.others: Sequence[Peer] = ()  # as of the last heartbeat
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
@@ -185,14 +187,15 @@ class Peers:
         return min(limits, default=NO_LIMIT)
 
     def inbox_warnings(self) -> Iterator[str]:
-        """Yield a warning if SQL inserts wait for a quota, and one if the table ``rejected`` has rows."""
-        if prefixes := self._reader.insert_limits().full_prefixes:
-            yield f"tasks that were inserted by SQL wait for the storage quota of /{prefixes[0]}"
-        if self._rejection is not None:
-            yield (
-                f"tasks that were inserted by SQL are invalid ({self._rejection}):"
-                f" inspect and delete the rows of the table {self._database.schema}.rejected"
-            )
+        """Yield a warning if SQL inserts wait for a quota, and one if the table ``rejected`` has rows.
+
+        Every token can read them, so they name no prefix, and quote no reason, which can name a queue.
+        """
+        schema = self._database.schema
+        if self._reader.insert_limits().full_prefixes:
+            yield f"tasks that were inserted by SQL wait for a storage quota: see full_prefixes in the table {schema}.store"
+        if self._has_rejected:
+            yield f"tasks that were inserted by SQL are invalid: inspect and delete the rows of the table {schema}.rejected"
 
     def note_appended(self) -> None:
         """Schedule a notification to the other nodes that there is a new entry."""
@@ -209,13 +212,14 @@ class Peers:
         """Delete this node's row from the table ``member``, and close the connection."""
         if self._is_reachable:
             sql = f"DELETE FROM {self._database.schema}.member WHERE session = $1"  # noqa: S608 - validated name
-            await self._try_fetch(sql, self.session)
+            await self._try_fetch(self._heartbeats, sql, self.session)
         self._connection.close()
 
     async def raise_format(self, number: int) -> bool:
         """Switch the log to format ``number``, over this connection. Return False if the database does not respond."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
-        return await self._try_fetch(sql, number) is not None
+        failure = LastingFailure("the log format cannot be raised")  # the caller is told
+        return await self._try_fetch(failure, sql, number) is not None
 
     async def _heartbeat_loop(self) -> None:
         while True:
@@ -243,7 +247,7 @@ class Peers:
         sql = _UPDATE_MEMBERS.format(
             schema=database.schema, expiry_s=MEMBER_EXPIRY_S, no_wait=_NO_WAIT
         )
-        if (rows := await self._try_fetch(sql, *own_row)) is not None:
+        if (rows := await self._try_fetch(self._heartbeats, sql, *own_row)) is not None:
             peers = map(Peer._make, rows)
             self.others = [
                 peer._replace(workers=decode_workers(cast(bytes, peer.workers))) for peer in peers
@@ -251,8 +255,8 @@ class Peers:
 
     async def _update_limits(self) -> None:
         sql = _UPDATE_LIMITS.format(schema=self._database.schema, no_wait=_NO_WAIT)
-        if rows := await self._try_fetch(sql, *self._reader.insert_limits()):
-            _, self._rejection = rows[0]
+        if rows := await self._try_fetch(self._limits, sql, *self._reader.insert_limits()):
+            _, self._has_rejected = rows[0]
 
     async def _refresh_loop(self) -> None:
         pause_s = HEARTBEAT_S if self._database.listens else POLL_S
@@ -269,25 +273,25 @@ class Peers:
         while True:
             await self._has_appended.wait()
             self._has_appended.clear()
-            await self._try_fetch(_NOTIFY, self._channel, str(self._reader.applied()))
+            index = str(self._reader.applied())
+            if await self._try_fetch(self._notices, _NOTIFY, self._channel, index) is None:
+                self._has_appended.set()
+                await asyncio.sleep(HEARTBEAT_S)
 
-    async def _try_fetch(self, sql: str, *values: Any) -> list[Any] | None:
+    async def _try_fetch(self, failure: LastingFailure, sql: str, *values: Any) -> list[Any] | None:
         """Return the rows of a statement, or None if it fails."""
         try:
             async with self._connection.use() as connection:
                 rows = await connection.fetch(sql, *values)
         except (*FAILURES, StartError) as error:
             self._is_reachable = False
-            reason = error_message(error)
-            if reason != self._last_failure:  # log a repeated failure only once
-                self._last_failure = reason
-                _log.warning("a database query failed", reason=reason)
+            failure.note(error_message(error))
             return None
-        self._last_failure = ""
+        failure.clear()
         return rows
 
     async def _connect(self) -> Connection:
-        connection = await connect(self._database)
+        connection = await self._primary.connect()
         if self._database.listens:
             connection.on_notification = self._on_notification
             await connection.execute(f"LISTEN {self._channel}")

@@ -14,10 +14,11 @@ from uuid import uuid4
 from raftq_cluster.backends.api import InsertValidator
 from raftq_cluster.backends.poison_entry import PoisonEntry, Recovery
 from raftq_cluster.backends.postgres import inbox, snapshots
-from raftq_cluster.backends.postgres.connections import Database, Session, connect
+from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.postgres.values import TableReader
 from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.config import StartError
@@ -51,7 +52,7 @@ class Replayed(NamedTuple):
 
 async def replay(
     connection: Connection,
-    database: Database,
+    primary: Primary,
     recovery: Recovery,
     validator: InsertValidator | None,
 ) -> Replayed:
@@ -61,9 +62,9 @@ async def replay(
         StartError: the log has a gap or a newer format, or see ``Recovery.replay``.
         UnusableLogError, FAILURES: see ``snapshots.load``.
     """
-    schema = database.schema
+    schema = primary.database.schema
     while True:
-        machine, last = await snapshots.load(database, 0)
+        machine, last = await snapshots.load(primary)
         found = await connection.fetch(_ROWS.format(schema=schema), last.log_index)
         rows = [Row._make(row) for row in found]
         _check_rows(rows, last.log_index)
@@ -80,12 +81,9 @@ async def replay(
 
 
 @asynccontextmanager
-async def value_loader(database: Database, machine: Machine) -> AsyncIterator[ValueLoader]:
+async def value_loader(primary: Primary, machine: Machine) -> AsyncIterator[ValueLoader]:
     """Yield the loader for the values of a replayed state."""
-    session = Session(lambda: connect(database))
-    reader = TableReader(
-        session, database.schema, lambda: machine, lambda: asyncio.sleep(0, result=True)
-    )
+    reader = TableReader(primary, lambda: machine, lambda: asyncio.sleep(0, result=True))
     try:
         yield ValueLoader(reader, on_omitted=lambda: None)
     finally:

@@ -12,12 +12,15 @@ from functools import cache
 from importlib.resources import files
 from typing import Final, NamedTuple
 
-from raftq_cluster.backends.postgres.connections import SCHEMA, Database
+from raftq_cluster.backends.postgres.connections import (
+    SCHEMA,
+    SCHEMA_NAME,
+    Database,
+    UnfinishedRestoreError,
+)
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 
-# Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
-SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _LOCK_KEY: Final = (7677, 1)  # the advisory lock that serializes schema changes
 _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
@@ -68,7 +71,7 @@ async def version_of(connection: Connection, schema: str) -> int:
     """Return the version of the schema, or 0 if it does not exist.
 
     Raises:
-        StartError: a development build has created the schema.
+        StartError: a development build has created the schema, or it is being restored.
     """
     # Builds before 0.1 numbered their versions differently, in the table ``migration``. An application can have a table
     # of that name too, so raftq's function ``insert_bytes`` must exist as well.
@@ -82,7 +85,9 @@ async def version_of(connection: Connection, schema: str) -> int:
     )
     if has_versions:
         sql = f"SELECT max(version) FROM {schema}.schema_version"  # noqa: S608 - validated name
-        version: int = await connection.fetchval(sql)
+        version: int | None = await connection.fetchval(sql)
+        if version is None:
+            raise empty_table_error(schema, "schema_version")
         return version
     if is_development:
         raise StartError(
@@ -147,6 +152,13 @@ async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[i
                 await connection.execute(_record_migration_sql(schema, migration.version))
                 after = migration.version
     return before, after
+
+
+def empty_table_error(schema: str, table: str) -> UnfinishedRestoreError:
+    """Return the error for a table that has rows in every complete schema."""
+    return UnfinishedRestoreError(
+        f"the table {schema}.{table} is empty: a restore has not finished"
+    )
 
 
 def _too_new_error(schema: str, version: int, wanted: int) -> StartError:

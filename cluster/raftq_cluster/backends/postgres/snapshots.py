@@ -1,26 +1,22 @@
 """Write a snapshot of the state to the database, and load it. All nodes share one snapshot.
 
-The parameter ``epoch`` is the highest epoch that the node has seen; each failover increases it. The SQL functions that
-are called here are in ``sql/0001_log.sql``. No statement reads, writes or deletes more than some tens of megabytes.
+The SQL functions that are called here are in ``sql/0001_log.sql``. No statement reads, writes or deletes more than some
+tens of megabytes.
 """
 
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing
+from math import inf
 from typing import Any, Final, NamedTuple
 
-import structlog
-
 from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_paused
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.driver import Connection
-from raftq_cluster.backends.postgres.log_connection import (
-    START,
-    Position,
-    UnusableLogError,
-    connect,
-)
+from raftq_cluster.backends.postgres.log_connection import START, Position, UnusableLogError
+from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.postgres.values import row_id
 from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
@@ -46,6 +42,7 @@ IDS_PER_STATEMENT: Final = 10_000
 # How much of the log is kept before a snapshot at most, for nodes that lag a little.
 ENTRIES_KEPT: Final = 1_000
 BYTES_KEPT: Final = 32 * 2**20
+RETRY_S: Final = 10.0  # after a snapshot has failed
 THROTTLE_S: Final = 0.5  # short enough that the node still counts as available
 _LOAD: Final = """
 SELECT index, id, format, records FROM {schema}.snapshot
@@ -69,8 +66,6 @@ _HAS_UNUSED: Final = "SELECT FROM {schema}.unused_value WHERE index <= $1 LIMIT 
 _POLL_S: Final = 0.25
 _LOCK: Final = "SELECT true FROM {schema}.lock WHERE name = 'snapshot' FOR UPDATE SKIP LOCKED"
 
-_log = structlog.get_logger(__name__)
-
 
 class LoadedState(NamedTuple):
     """A state machine, and the last log entry that it reflects."""
@@ -79,14 +74,14 @@ class LoadedState(NamedTuple):
     position: Position
 
 
-async def load(database: Database, epoch: int) -> LoadedState:
+async def load(primary: Primary) -> LoadedState:
     """Load the latest snapshot, yielding to the event loop between parts. Without one, return an empty state.
 
     Raises:
         UnusableLogError: the snapshot is damaged, or was written by a newer version.
         FAILURES, StartError: try again.
     """
-    connection = await connect(database, epoch)
+    database, connection = primary.database, await primary.connect()
     restore, position = SnapshotRestore(NEWEST), START
     try:
         with gc_paused():
@@ -128,8 +123,11 @@ def _damaged_error(database: Database, reason: object) -> UnusableLogError:
 class SnapshotWriter:
     """Decides when a node writes a snapshot, and writes it in a background task."""
 
-    def __init__(self, database: Database) -> None:
-        self._database = database
+    def __init__(self, primary: Primary) -> None:
+        self._primary = primary
+        self._schema = primary.database.schema
+        self.failure = LastingFailure("the log cannot be compacted")
+        self._retry_at_s = inf
         self._replay_s = self._last_write_s = 0.0
         self._log_bytes = 0  # of the entries since the last snapshot
         self._peak_stored_bytes = 0  # since the last snapshot
@@ -148,16 +146,16 @@ class SnapshotWriter:
         self._log_bytes += entry_bytes
         self._peak_stored_bytes = max(self._peak_stored_bytes, stored_bytes)
 
-    def start(self, machine: Machine, position: Position, epoch: int) -> None:
+    def start(self, machine: Machine, position: Position) -> None:
         """Start writing a snapshot of the current state, which must be due."""
-        self._is_requested = False
+        self._is_requested, self._retry_at_s = False, inf
         if self._has_drained(machine):  # an earlier snapshot of another node is no substitute
             self._needed_index = position.log_index
         self._replay_s, self._log_bytes, self._peak_stored_bytes = 0.0, 0, machine.stored_bytes
         with gc_paused():
             snapshot = machine.snapshot(RECORDS)
             freeze_large_state(len(machine.tasks))
-        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position, epoch))
+        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position))
 
     def request(self) -> None:
         """Make a snapshot due."""
@@ -172,6 +170,7 @@ class SnapshotWriter:
     def is_due(self, machine: Machine) -> bool:
         return self._task is None and (
             self._is_requested
+            or time.monotonic() >= self._retry_at_s
             or self._replay_s > max(REPLAY_S, 3 * self._last_write_s)
             or self._is_log_large(machine)
             or self._has_drained(machine)
@@ -199,27 +198,27 @@ class SnapshotWriter:
             await asyncio.wait([self._task])
             self._task = None
 
-    async def _write(
-        self, snapshot: Snapshot, log_format: int, position: Position, epoch: int
-    ) -> None:
+    async def _write(self, snapshot: Snapshot, log_format: int, position: Position) -> None:
         began_s = time.monotonic()
         connection = None
         try:
-            connection = await connect(self._database, epoch)
+            connection = await self._primary.connect()
             # Use one transaction, so that a crash leaves nothing behind and other nodes see the old snapshot until the
             # new one is complete.
             async with connection.transaction():
                 is_writing = await self._prepare_write(connection, position)
                 if is_writing:
-                    await store(connection, self._database.schema, snapshot, log_format, position)
+                    await store(connection, self._schema, snapshot, log_format, position)
             if is_writing:
                 self._latest_index = position.log_index
                 self._last_write_s = time.monotonic() - began_s
-            sql = f"SELECT {self._database.schema}.compact($1, $2)"
+            sql = f"SELECT {self._schema}.compact($1, $2)"
             while await connection.fetchval(sql, ENTRIES_KEPT, BYTES_KEPT):
                 pass
+            self.failure.clear()
         except (*FAILURES, StartError) as error:
-            _log.warning("the log was not compacted", reason=error_message(error))
+            self.failure.note(error_message(error))
+            self._retry_at_s = time.monotonic() + RETRY_S
         finally:
             self._task = None
             snapshot.close()
@@ -231,7 +230,7 @@ class SnapshotWriter:
 
         Return False instead if another node is writing a snapshot, or has written one that this node did not know of.
         """
-        schema = self._database.schema
+        schema = self._schema
         if not await connection.fetchval(_LOCK.format(schema=schema)):
             return False
         newest = await connection.fetchval(_NEWEST.format(schema=schema))
@@ -245,12 +244,13 @@ class SnapshotWriter:
         return True
 
 
-async def purge_before(database: Database, epoch: int, index: int) -> None:
+async def purge_before(primary: Primary, index: int) -> None:
     """Delete all entries before ``index``, which the snapshot must cover, and wait until its unused values are gone.
 
     Raises as :func:`load` does.
     """
-    with closing(await connect(database, epoch)) as connection:
+    database = primary.database
+    with closing(await primary.connect()) as connection:
         sql = _COMPACT_BEFORE.format(schema=database.schema)
         while await connection.fetchval(sql, index):
             pass

@@ -5,15 +5,13 @@ module wakes the engine when the entries are back in memory.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import Final
 
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
-
-_log: Final = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.1  # the delay after the process had no file descriptor left
 
@@ -28,6 +26,7 @@ class LogReader:
         wake: Callable[[], None],
         fail: Callable[[str], None],
     ) -> None:
+        self.failure = LastingFailure("reading the log is delayed")
         self._wal = wal
         self._in_thread = in_thread
         self._wake = wake
@@ -65,11 +64,12 @@ class LogReader:
         try:
             bodies = await self._in_thread(lambda: wal.read_paged(run))
         except StorageFullError as error:
-            _log.warning("reading the log is delayed: %s", error)
+            self.failure.note(error)
             await asyncio.sleep(RETRY_S)
         except StorageError as error:
             # A snapshot may have made the entry obsolete meanwhile, and its segment may be deleted.
             if wal.memory.paged_run(index)[:1] == run[:1]:
                 self._fail(str(error))
         else:
+            self.failure.clear()
             wal.page_in(run, bodies)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
+from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
 from raftq_cluster.backends.raft.checks.divergence import (
@@ -249,12 +250,14 @@ class RaftNode:
         self.digests = DigestCheck(
             me, engine, applier, self.values, env.monotonic, self._on_diverged
         )
+        self._tick_failure = LastingFailure("the periodic checks of this node fail")
         self._status_log = StatusLog(env.monotonic)
         self._readiness = Readiness(
             lambda: engine.confirm(despite_outage=True),
             lambda: engine.allowance_s + BUSY_ALLOWANCE_S * engine.consensus.is_leader_alive(),
             self._explain_outage,
             self._set_outage,
+            lambda: self.value_reader.failure.warning,
         )
 
     def _set_up_membership(self, env: NodeEnvironment) -> None:
@@ -389,6 +392,14 @@ class RaftNode:
 
     # --- readiness -----------------------------------------------------------------------------
 
+    def lasting_failures(self) -> tuple[str, ...]:
+        """Return a warning for each kind of background work that keeps failing."""
+        parts = (self.value_reader, self._log_reader, self._compactor, self._receiver, self._sender)
+        return warnings_of(
+            *[part.failure for part in (*parts, self._rollback_detector, self.membership)],
+            self._tick_failure,
+        )
+
     def _explain_outage(self) -> str:
         if not self.engine.consensus.is_leader_alive():
             return "the cluster has no leader, or this node cannot reach it"
@@ -511,6 +522,10 @@ class RaftNode:
     def _tick(self) -> None:
         try:
             self._run_periodic_checks()
+            self._tick_failure.clear()
+        except Exception as error:
+            self._tick_failure.note(f"internal error ({type(error).__name__})")
+            raise
         finally:  # keep the timer running after an error
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 

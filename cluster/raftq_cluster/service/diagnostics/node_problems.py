@@ -90,7 +90,8 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
     for member in sorted(view.members, key=lambda member: member.id):
         if member.role != "lost":
             for warning in view.warnings if member.id == view.node else member.warnings:
-                nodes_with.setdefault(warning, []).append(member.id)
+                if warning != view.outage:  # which is reported as such
+                    nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
         yield Problem(
             kind="node_warning",

@@ -147,8 +147,33 @@ BEGIN
     RETURN concat(v_system, '/', v_timeline, '/', 'raftq.log'::regclass::oid);
 END $$;
 
+-- Raises an error while a dump is being restored. That adds the primary key and the triggers of a table after its rows.
+CREATE FUNCTION raftq.check_restored() RETURNS void LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    v_table text;
+BEGIN
+    SELECT t.name INTO v_table FROM unnest(ARRAY[
+        'history', 'history_coverage', 'history_deletions', 'history_stats', 'history_usage', 'inbox', 'lock', 'log',
+        'member', 'permission', 'queue_stats', 'queue_stats_version', 'rejected', 'schema_version', 'snapshot', 'store',
+        'unused_value', 'value']) AS t (name), to_regclass('raftq.' || t.name) AS relation
+    WHERE NOT EXISTS (SELECT FROM pg_constraint c WHERE c.conrelid = relation AND c.contype = 'p')
+        OR (SELECT count(*) FROM pg_trigger g WHERE g.tgrelid = relation)
+            < CASE t.name WHEN 'history' THEN 3 WHEN 'history_stats' THEN 2 ELSE 0 END;
+    IF FOUND THEN
+        RAISE EXCEPTION 'the table raftq.% lacks its primary key or a trigger: a restore has not finished', v_table
+            USING ERRCODE = 'RQ006';
+    END IF;
+END $$;
+
+-- Returns whether the table "log" is still the one of a server's identity. A restore replaces it under open sessions.
+CREATE FUNCTION raftq.has_same_table(server text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN coalesce(split_part(server, '/', 3) = 'raftq.log'::regclass::oid::text, false);
+END $$;
+
 -- Returns the identity of the server if the last entry was written by another one, and otherwise NULL. Raises an error
 -- if the log is still in an epoch before the one that a node has seen: this is an old primary that came back.
+-- Also raises one if the schema of a new server is incomplete.
 CREATE FUNCTION raftq.check_server(last_server text, last_epoch bigint, seen_epoch bigint) RETURNS text
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
@@ -157,6 +182,8 @@ BEGIN
     IF v_new IS NULL AND last_epoch < seen_epoch THEN
         RAISE EXCEPTION 'another server has taken over from this one; if you went back to it on purpose, restart the node'
             USING ERRCODE = 'RQ005';
+    ELSIF v_new IS NOT NULL THEN
+        PERFORM raftq.check_restored();
     END IF;
     RETURN v_new;
 END $$;
@@ -347,7 +374,7 @@ DECLARE
     v_new_server text;
 BEGIN
     SELECT l.index, l.id, l.server, l.epoch INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
-    IF NOT is_same_server OR last.epoch <> seen_epoch THEN
+    IF NOT is_same_server OR last.epoch <> seen_epoch OR NOT raftq.has_same_table(last.server) THEN
         v_new_server := raftq.check_server(last.server, last.epoch, seen_epoch);
     END IF;
     IF v_new_server <> last.server THEN
@@ -393,7 +420,7 @@ BEGIN
     END IF;
     PERFORM raftq.lock_log();
     SELECT l.index, l.id, l.server, l.epoch, l.format INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
-    IF NOT is_same_server OR last.epoch IS DISTINCT FROM seen_epoch THEN
+    IF NOT is_same_server OR last.epoch <> seen_epoch OR NOT raftq.has_same_table(last.server) THEN
         v_new_server := raftq.check_server(last.server, last.epoch, seen_epoch);
     END IF;
     IF (last.index, last.id) IS DISTINCT FROM (after, after_id) THEN
@@ -477,7 +504,7 @@ BEGIN
 END $$;
 
 CREATE FUNCTION raftq.read_values(ids bigint[]) RETURNS TABLE (id bigint, value bytea)
-LANGUAGE sql STABLE SET enable_seqscan = off SET jit = off AS $$
+LANGUAGE sql STABLE SET enable_seqscan = off SET jit = off SET lock_timeout = '1s' AS $$
     SELECT v.id, v.value FROM raftq.value v WHERE v.id = ANY (ids)
 $$;
 

@@ -6,10 +6,10 @@ only every ``SAVE_EVERY_S`` seconds, because a sync for each report would be too
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import Final
 
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition, PeerPositions
 from raftq_cluster.backends.raft.consensus.configuration import find
 from raftq_cluster.backends.raft.engine import Engine
@@ -18,8 +18,6 @@ from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFull
 from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.transport.api import PeerIdentity
-
-_log: Final = logging.getLogger(__name__)
 
 SAVE_EVERY_S: Final = 10  # seconds (calls of ``tick``) between two writes of the file
 
@@ -34,6 +32,7 @@ class RollbackDetector:
         in_thread: InThread,
         fail: Callable[[str], None],
     ) -> None:
+        self.failure = LastingFailure("the log positions of the other nodes cannot be saved")
         self._file = file
         self._engine = engine
         self._in_thread = in_thread
@@ -86,8 +85,9 @@ class RollbackDetector:
         try:
             await self._in_thread(lambda: self._file.write(positions))
             self._saved_changes = changes
+            self.failure.clear()
         except StorageFullError as error:
-            _log.warning("the log positions of the other nodes cannot be saved now: %s", error)
+            self.failure.note(error)
         except StorageError as error:
             self._fail(str(error))
         finally:

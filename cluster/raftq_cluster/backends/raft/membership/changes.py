@@ -11,6 +11,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.consensus.configuration import (
     Add,
@@ -83,6 +84,7 @@ class MembershipChanges:
         member: Member,
         monotonic: Callable[[], float],
     ) -> None:
+        self.failure = LastingFailure("the new address of this node is not known yet")
         self._engine = engine
         self._rpc = rpc
         self._upgrade = upgrade
@@ -129,7 +131,9 @@ class MembershipChanges:
         try:
             await self._send_to_leader(request)
         except RpcError as error:
-            _log.warning("the new address of this node is not known yet: %s", error.detail)
+            self.failure.note(error.detail)
+        else:
+            self.failure.clear()
         finally:
             self._address_update = None
 

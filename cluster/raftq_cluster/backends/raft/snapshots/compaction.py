@@ -16,6 +16,7 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_paused
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
@@ -111,6 +112,7 @@ class Compactor:
         in_thread: InThread = asyncio.to_thread,
         needed_from: Callable[[], int | None] = _no_entries_needed,
     ) -> None:
+        self.failure = LastingFailure("no space for a snapshot")
         self._store = store
         self._wal = store.wal
         self._applier = applier
@@ -367,7 +369,7 @@ class Compactor:
             await work()
         except StorageFullError as error:
             self._not_before_s = _now_s() + RETRY_S
-            _log.warning("no space for a snapshot; the next attempt is in %d s: %s", RETRY_S, error)
+            self.failure.note(error)
         except StorageError as error:
             self._fail(str(error))
         except Exception as error:  # noqa: BLE001 - a state that cannot be written cannot be trusted either
@@ -404,6 +406,7 @@ class Compactor:
             self._writer = None
             records.close()
         if is_complete:
+            self.failure.clear()
             self._store.inventory.end_snapshot(usage)
             self._record_snapshot(index, writer.size, value_bytes)
             self._last_estimate_bytes, self._last_operations = transfer_bytes, operations

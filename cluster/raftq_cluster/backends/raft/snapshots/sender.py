@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
 from raftq_cluster.backends.raft.snapshots.outgoing import OutgoingSnapshot, Sources
 from raftq_cluster.backends.raft.storage.errors import StorageFullError
@@ -71,6 +72,7 @@ class SnapshotSender:
         on_delivered: Callable[[str, int], None],
         sources: Callable[[], Sources],
     ) -> None:
+        self.failure = LastingFailure("sending a snapshot is delayed", monotonic)
         self._snapshots = snapshots
         self._send = send
         self._monotonic = monotonic
@@ -98,7 +100,9 @@ class SnapshotSender:
             self._begin_or_continue(peer, term)
         except StorageFullError as error:  # the process has no file descriptor left
             self._not_before_s = self._monotonic() + RESEND_S
-            _log.warning("the snapshot for %s is delayed: %s", peer, error)
+            self.failure.note(error)
+        else:
+            self.failure.clear()
 
     def _begin_or_continue(self, peer: str, term: int) -> None:
         stream, now_s = self._streams.get(peer), self._monotonic()

@@ -52,6 +52,7 @@ class ValueReader(ValueSource):
         self._in_thread = in_thread
         self._fetch = fetch
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._unread: Sequence[Reference] = ()  # a value of the last read that has failed
         self._ticks = 0
         self._is_retrying = False
         self._is_closed = False
@@ -125,12 +126,14 @@ class ValueReader(ValueSource):
                     lambda: self._files.read(wanted)
                 )
             except StorageFullError as error:
-                _log.warning("reading values is delayed: %s", error)
+                self.failure.note(error)
+                self._unread = references[:1]
                 self._files.close()
                 if self._is_closed:
                     break
                 await asyncio.sleep(DESCRIPTOR_RETRY_S)
             else:
+                self.failure.clear()
                 return results
         return []
 
@@ -155,6 +158,10 @@ class ValueReader(ValueSource):
         """Forget damaged values that no task has any more, and retry some others. Called once a second."""
         self._ticks += 1
         self.forget_unused()
+        if (
+            self.failure.message and not self._tasks
+        ):  # no client reads during the outage that it causes
+            self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
             self._is_retrying = True
             self.spawn(self._retry())

@@ -1,0 +1,128 @@
+"""Find the server that has the current log, and open all connections of a node to it.
+
+A host counts as found only if it is writable by its own answer, no host that responds has a newer epoch, and it passes
+the checks in ``Primary._check``. Only the log's connection searches. All others follow it, so that none of them stays at an
+old primary.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+from weakref import WeakSet
+
+from raftq_cluster.backends.postgres import connections, schema
+from raftq_cluster.backends.postgres.connections import FAILURES, Address, Database
+from raftq_cluster.backends.postgres.driver import Connection, ServerError
+from raftq_cluster.config import StartError
+
+# How long a node waits for the other hosts after one has passed. A node that has seen no epoch yet waits longer.
+RECONNECT_WAIT_S: Final = 0.5
+WATCH_S: Final = 3.0  # the interval at which a node asks the hosts that it does not use
+RESTORE_RETRY_S: Final = (
+    1.0  # the interval at which a starting node asks whether a restore has finished
+)
+_UNFINISHED_RESTORE: Final = "RQ006"  # SQLSTATE
+_CHECK: Final = """
+SELECT {schema}.check_server(l.server, l.epoch, $1), (SELECT cluster_id FROM {schema}.store),
+    current_setting('transaction_isolation')
+FROM (SELECT) one LEFT JOIN (SELECT server, epoch FROM {schema}.log ORDER BY index DESC LIMIT 1) l ON true
+"""
+
+
+class Primary:
+    """The host that a node uses, and what the node knows about its log."""
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self.epoch = 0  # the highest that this node has seen
+        self.cluster_id = ""  # from the first ``find`` on
+        self.durability = ""  # for ``Status``
+        self._address: Address | None = None
+        self._searcher: Connection | None = None  # the result of the last ``find``
+        self._followers: WeakSet[Connection] = WeakSet()
+
+    async def find(self) -> Connection:
+        """Choose the host, and return a connection to it. It is closed if ``watch`` finds a better host.
+
+        Raises:
+            StartError: no host has passed. ``UnfinishedRestoreError`` says that waiting will help.
+        """
+        wait_s = RECONNECT_WAIT_S if self.epoch else connections.WAIT_S
+        host = await connections.newest_host(self.database, self._check, wait_s)
+        if host.address != self._address:
+            self.close_followers()
+        self._address, self._searcher = host.address, host.connection
+        self.epoch = max(self.epoch, host.rank.epoch)
+        if not self.cluster_id:
+            sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {self.database.schema}.store"  # noqa: S608 - validated name
+            ((self.cluster_id, commit),) = await host.connection.fetch(sql)
+            self.durability = f"postgres (synchronous_commit = {commit})"
+        return host.connection
+
+    async def connect(self) -> Connection:
+        """Open a further connection to the found host, and check it, because the server behind an address can change.
+
+        If no host was found yet, this is :meth:`find`.
+
+        Raises:
+            FAILURES, StartError: try again.
+        """
+        while address := self._address:
+            connection = await connections.connect_to(self.database, address)
+            await self._check(connection)
+            if address == self._address:
+                self._followers.add(connection)
+                return connection
+            connection.close()
+        return await self.find()
+
+    def close_followers(self) -> None:
+        """Close the results of ``connect``, because they may be connected to another server than the log's."""
+        for connection in list(self._followers):
+            connection.close()
+
+    async def watch(self) -> None:
+        """Make the node leave a primary that still runs after another host has taken over. Run until cancelled."""
+        while True:
+            await asyncio.sleep(WATCH_S)
+            with suppress(*FAILURES, StartError):  # the usual case: the others are standbys
+                other = await connections.newest_host(
+                    self.database, self._check, RECONNECT_WAIT_S, skipped=self._address
+                )
+                other.connection.close()
+                is_newer = other.rank > (self.epoch, False) and other.address != self._address
+                if is_newer and self._searcher is not None:
+                    self._searcher.close()
+
+    async def _check(self, connection: Connection) -> None:
+        """Check the schema, the epoch, the cluster and the isolation level. Close the connection if one is wrong."""
+        try:
+            await schema.check(connection, self.database)
+            sql = _CHECK.format(schema=self.database.schema)
+            ((_, cluster_id, isolation),) = await connection.fetch(sql, self.epoch)
+            _check_isolation(isolation)
+            self._check_cluster(cluster_id)
+        except ServerError as error:
+            if error.sqlstate == _UNFINISHED_RESTORE:
+                raise connections.UnfinishedRestoreError(str(error)) from None
+            raise
+        except StartError:
+            connection.close()
+            raise
+
+    def _check_cluster(self, cluster_id: str | None) -> None:
+        name = self.database.schema
+        if cluster_id is None:
+            raise schema.empty_table_error(name, "store")
+        if self.cluster_id not in {"", cluster_id}:
+            raise StartError(
+                f"the schema {name} now belongs to another cluster; if you recreated it on purpose, restart the node"
+            )
+
+
+def _check_isolation(isolation: str) -> None:
+    if isolation != "read committed":
+        raise StartError(
+            f"default_transaction_isolation of the database is {isolation!r}: raftq needs 'read committed',"
+            " for example by ALTER ROLE … SET default_transaction_isolation"
+        )
