@@ -458,10 +458,12 @@ def _bootstrap_plan(settings: Settings) -> Plan:
 
 
 def _limits(settings: Settings) -> Limits:
+    max_database_bytes = settings.max_database_bytes or 4 * settings.max_stored_bytes
     return Limits(
         max_body_bytes=settings.max_body_bytes,
         max_value_bytes=settings.max_value_bytes,
         max_stored_bytes=settings.max_stored_bytes,
+        max_database_bytes=max_database_bytes if settings.backend == "postgres" else 0,
         min_disk_free_bytes=settings.min_disk_free_bytes,
         max_operations=settings.max_operations,
         max_connections=settings.max_connections,

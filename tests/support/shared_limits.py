@@ -14,6 +14,7 @@ WITH_SHARE: Final = {
     "auth.issuer.MAX_EXCHANGES": "test_sign_in_queue_is_bounded_for_each_address",
     "auth.issuer.MAX_SIGN_INS": "test_sign_in_queue_is_bounded_for_each_address",
     "auth.issuer.MAX_SIGN_INS_PER_ADDRESS": "test_sign_in_queue_is_bounded_for_each_address",
+    "backends.values.turns.MAX_LANE_BYTES": "test_flood_of_large_values_loads_few_before_that_of_another_prefix",
     "core.tables.docs.MAX_EMPTY_SETS": "test_quotas_keep_other_client_working_beside_greedy_one",
     "core.tables.idempotency.MAX_KEY_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",
     "service.quotas.tenants.MAX_UNAUTHENTICATED_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",

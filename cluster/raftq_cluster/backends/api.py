@@ -175,11 +175,15 @@ class MemberStatus(NamedTuple):
 class Capacity(NamedTuple):
     """How close the cluster is to refusing new tasks, as this node's admission sees it."""
 
-    lacks: str = ""  # why they are refused: "memory", "keys" or "disk"; "" if they are not
+    lacks: str = (
+        ""  # why they are refused: "memory", "keys", "database" or "disk"; "" if they are not
+    )
     memory_bytes: int = 0
     max_memory: NodeLimit = NO_LIMIT  # the lowest limit of all replicas
     key_bytes: int = 0
     max_key_bytes: int = sys.maxsize
+    database_bytes: int = 0
+    max_database_bytes: int = sys.maxsize
     disk_node: str = ""  # the member with the least room among those that a write needs
 
 

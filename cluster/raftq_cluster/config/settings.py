@@ -292,6 +292,16 @@ class Settings(Struct, frozen=True, kw_only=True):
             description="memory for tasks, not counting values on disk; above it, inserts are refused"
         ),
     ] = 4 * GIB
+    max_database_bytes: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=2**50,
+            extra={"metavar": "SIZE"},
+            description="with PostgreSQL, the size of all tasks with their values; above it, inserts are refused;"
+            " 0 means four times --max-stored-bytes",
+        ),
+    ] = 0
     min_disk_free_bytes: Annotated[
         Bytes, Meta(description="free disk space below which inserts are refused")
     ] = 64 * MIB

@@ -1,5 +1,6 @@
 """The limits of one node. An error names the limit that was exceeded; ``docs/reference/settings.md`` lists them all."""
 
+import sys
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -22,6 +23,8 @@ class Limits:
     max_text_rate: int = 0
     # Size of the values, headers and error texts in memory, plus each task's overhead. At this size, inserts are refused.
     max_stored_bytes: int = 4 * 2**30
+    # The same with the values outside memory; 0 means no limit. Only PostgreSQL has one, as a node cannot see its disk.
+    max_database_bytes: int = 0
 
     # These are not settings. The manual takes their descriptions from the annotations.
     max_err_bytes: Annotated[int, "the error text of a task"] = 64 * 2**10
@@ -37,3 +40,8 @@ class Limits:
     max_sending_bytes: Annotated[int, "all responses that their clients have not read yet"] = (
         256 * 2**20
     )
+
+    @property
+    def database_limit_bytes(self) -> int:
+        """``max_database_bytes``, or a size that no store reaches if there is no limit."""
+        return self.max_database_bytes or sys.maxsize

@@ -597,6 +597,8 @@ class Service:
         # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
         if load.key_bytes >= self.storage.max_key_bytes:
             return "keys"
+        if load.logical_bytes >= self.limits.database_limit_bytes:
+            return "database"
         return "disk" if load.disk_room.size_bytes < 0 else ""
 
     def _refusal_if_full(self, load: Load) -> Refused | None:
@@ -608,6 +610,8 @@ class Service:
             full = store_full("min_disk_free_bytes", limits.min_disk_free_bytes)
             detail = f"the disk of {load.disk_room.node} is nearly full: {full.detail}"
             return full._replace(detail=detail)
+        if lacks == "database":
+            return store_full("max_database_bytes", limits.database_limit_bytes)
         max_bytes, node = load.max_memory
         if lacks == "memory" and max_bytes < limits.max_stored_bytes:
             return store_full("max_stored_bytes", max_bytes, f" on {node}")
@@ -621,6 +625,8 @@ class Service:
             max_memory=min(NodeLimit(self.limits.max_stored_bytes, node), load.max_memory),
             key_bytes=load.key_bytes,
             max_key_bytes=self.storage.max_key_bytes,
+            database_bytes=load.logical_bytes,
+            max_database_bytes=self.limits.database_limit_bytes,
             disk_node=load.disk_room.node,
         )
 

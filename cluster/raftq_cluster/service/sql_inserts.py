@@ -40,7 +40,10 @@ class SqlInsertValidator:
         return [True] * len(inserts) if storage is None else storage.fitting(inserts, self.limits)
 
     def free_bytes(self, load: Load) -> int:
-        return min(self.limits.max_stored_bytes, load.max_memory.size_bytes) - load.memory_bytes
+        max_bytes = min(self.limits.max_stored_bytes, load.max_memory.size_bytes)
+        return min(
+            max_bytes - load.memory_bytes, self.limits.database_limit_bytes - load.logical_bytes
+        )
 
     def validate(self, task: InboxTask) -> op.Insert | str:
         try:

@@ -311,9 +311,10 @@ async def test_export_has_all_tasks_of_a_large_transaction(database, person, mon
     assert repr(batches).count("b'value'") == 100
 
 
-async def test_export_refuses_to_omit_tasks_that_wait_for_capacity(database, person):
+@pytest.mark.parametrize("limit", ["max_stored_bytes", "max_database_bytes"])
+async def test_export_refuses_to_omit_tasks_that_wait_for_capacity(database, person, limit):
     await person.execute(INSERT_MANY.format(database.schema), b"x" * 10_000, 10)
-    async with node_over(database, limits=Limits(max_stored_bytes=35_000)) as node:
+    async with node_over(database, limits=Limits(**{limit: 35_000})) as node:
         with pytest.raises(BackendError, match="--stale"):
             await anext(node.backend.export())
         assert [batch async for batch in node.backend.export(stale=True)]

@@ -197,3 +197,17 @@ def test_history_backup_and_restore_work_between_backends(tmp_path: Path, flags:
             copy(name, ("--data-dir", "raft"), flags)
         copy("back", flags, ("--data-dir", "raft"))
         assert history_of(raft) == history_of(postgres) == ["in raft", "in postgres"]
+
+
+def test_node_limits_the_values_in_the_database_by_default(tmp_path: Path, flags: Flags) -> None:
+    limit = ("--max-stored-bytes", "1MiB")
+    with (
+        NodeProcess(tmp_path / "node", *flags, *limit, program=PROGRAM) as node,
+        raftq.Client(node.text_url, timeout=60) as client,
+    ):
+        for _ in range(42):
+            client.put("q", "x" * 100_000)
+        (problem,) = client.problems()
+        assert (problem.severity, "--max-database-bytes" in problem.do) == ("critical", True)
+        client.delete(*client.claim("q"))
+        client.put("q", "x" * 100_000)

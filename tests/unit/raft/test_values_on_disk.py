@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
-from tests.support.state_machine.task_table import configure
+from tests.support.state_machine.task_table import configure, header
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
 from tests.support.virtual.raft_cluster import until
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
@@ -24,6 +24,7 @@ from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.backends.raft.storage import value_files
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
 from raftq_cluster.backends.raft.values import reader
+from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.backends.values import loading, references
 from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.config import StartError
@@ -437,6 +438,32 @@ async def test_node_that_cannot_open_value_files_leases_nothing_until_it_can(
     await settle(node)
     await until(lambda: node.backend.status().ready)
     assert [row.claims for row in (await node.do(take())).outcomes[0].tasks] == [1]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("verb", ["read", "claim"])
+async def test_flood_of_large_values_loads_few_before_that_of_another_prefix(verb: str) -> None:
+    node = await RaftNode(VirtualDisk(), spill=SPILL_ALL).start()
+    greedy = take("/greedy/q")._replace(header=header("k", b"m"))  # each replay has the value too
+    await node.do(put("large", "/greedy/q", value=bytes(2**20)), put("small", value=bytes(2_000)))
+    await settle(node)
+    await node.do(greedy)
+    answered: list[str] = []
+
+    async def flood() -> None:
+        if verb == "read":
+            await node.backend.read(Tasks("", "", ("large",), 1, omit_values=False), stale=True)
+        else:
+            await submitted(node.backend.submit, [greedy])
+        answered.append("large")
+
+    async def other() -> None:
+        await submitted(node.backend.submit, [take()])
+        answered.append("small")
+
+    await asyncio.gather(*[flood() for _ in range(100)], other())
+    assert answered.index("small") < 20
+    await node.die()
 
 
 @pytest.mark.asyncio

@@ -155,6 +155,16 @@ async def test_share_applies_to_disk(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.asyncio
+async def test_share_applies_to_database(tmp_path: Path) -> None:
+    async with teams(tmp_path, limits=Limits(max_database_bytes=2**20)) as team:
+        await fill(team.blog, "/blog/a")
+        assert "max_database_bytes" in await insert(team.blog, "/blog/a")
+        assert await insert(team.shop, "/shop/orders") == "ok"
+        await fill(team.ops, "/ops/a")
+        assert "max_database_bytes" in await insert(team.ops, "/ops/a")
+
+
+@pytest.mark.asyncio
 async def test_reserve_stays_free_for_operators(tmp_path: Path) -> None:
     async with teams(tmp_path) as team:
         for number in range(10):

@@ -22,6 +22,7 @@ from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.backends.values import references
 from raftq_cluster.backends.values.references import Reference
 from raftq_cluster.backends.values.source import Loaded, ValueSource
+from raftq_cluster.backends.values.turns import Turns
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core.outcomes import Outcome, ValueRow
 from raftq_cluster.core.queries import Tasks
@@ -33,6 +34,8 @@ from raftq_cluster.core.tables.task_logs import describe_value
 # An export loads values when it has this many bytes of them, or this many records.
 BATCH_BYTES: Final = 1 << 20
 BATCH_RECORDS: Final = 200
+# The values of one sink's outcomes are taken from the page cache without a turn, up to this size.
+QUICK_BYTES: Final = 256 << 10
 # Responses to these outcomes show no values. As in a replay, their rows may lack them.
 _WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 
@@ -42,13 +45,14 @@ class ValueLoader:
 
     def __init__(self, reader: ValueSource, on_omitted: Callable[[], None]) -> None:
         self._reader = reader
+        self._turns = Turns(reader)
         self._on_omitted = on_omitted
         self._late_sinks: dict[asyncio.Task[None], None] = {}
 
     # --- outcomes -------------------------------------------------------------------------------
 
     def call_sink(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
-        """Call a sink with loaded outcomes: at once if the page cache has their values, otherwise after the read."""
+        """Call a sink with loaded outcomes: at once if their values are small and cached, otherwise after the read."""
         if self._reader.has_references() and references.in_result(outcomes):
             outcomes = [
                 references.replace_in_result(outcome, references.omit)
@@ -57,7 +61,8 @@ class ValueLoader:
                 for outcome in outcomes
             ]
             wanted = references.in_result(outcomes)
-            loaded = self._reader.read_cached(wanted)
+            is_quick = references.size_of(wanted) <= QUICK_BYTES
+            loaded = self._reader.read_cached(wanted) if is_quick else {}
             if missing := [reference for reference in wanted if reference[1] not in loaded]:
                 task = self._reader.spawn(self._call_later(sink, index, outcomes, loaded, missing))
                 self._late_sinks[task] = None
@@ -75,7 +80,7 @@ class ValueLoader:
         loaded: Loaded,
         missing: Sequence[Reference],
     ) -> None:
-        loaded |= await self._reader.read(missing)
+        loaded |= await self._turns.read(missing, is_query=False)
         if any(stored not in loaded for _, stored in missing):
             outcomes = [self._without_unreadable(outcome, loaded) for outcome in outcomes]
             self._on_omitted()
@@ -116,13 +121,14 @@ class ValueLoader:
                 wanted = [one for one in wanted if len(one[1]) <= query.max_value_bytes]
             if not wanted:
                 return result
-            if (size_bytes := sum(len(stored) for _, stored in wanted)) > MAX_LISTING_BYTES:
+            if (size_bytes := references.size_of(wanted)) > MAX_LISTING_BYTES:
                 detail = (
                     f"the listed values have {size_bytes} bytes, and max_listing_bytes is"
                     f" {MAX_LISTING_BYTES}; ask for fewer, or omit_values"
                 )
                 raise BackendError("too_large", detail)
-            loaded = await self._read_all(wanted)
+            loaded = await self._turns.read(wanted, is_query=True)
+            self._require_all(wanted, loaded)
         return references.replace_in_result(result, lambda stored: loaded.get(stored, stored))
 
     def rows(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
@@ -158,7 +164,7 @@ class ValueLoader:
                     yield batch
                 for record in batch:
                     waiting.append(record)
-                    size_bytes += sum(len(stored) for _, stored in references.in_records([record]))
+                    size_bytes += references.size_of(references.in_records([record]))
                     if not 0 < size_bytes < BATCH_BYTES or len(waiting) >= BATCH_RECORDS:
                         for loaded in await self._load_records(waiting):
                             yield [loaded]
@@ -188,18 +194,18 @@ class ValueLoader:
         wanted = references.in_records(records)
         if not wanted:
             return records
-        return references.replace_in_records(records, (await self._read_all(wanted)).__getitem__)
-
-    async def _read_all(self, wanted: Sequence[Reference]) -> Loaded:
         loaded = await self._reader.read(wanted)
+        self._require_all(wanted, loaded)
+        return references.replace_in_records(records, loaded.__getitem__)
+
+    def _require_all(self, wanted: Sequence[Reference], loaded: Loaded) -> None:
         missing = [(id_, stored) for id_, stored in wanted if stored not in loaded]
         for id_, stored in missing:
             if self._reader.is_damaged(id_, stored):
                 detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
-        if missing:  # the task has changed since, or there is no file descriptor or database
+        if missing:  # the task has changed since, or there is no file descriptor, database or turn
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
-        return loaded
 
 
 def _is_readable(row: ValueRow, loaded: Loaded) -> bool:

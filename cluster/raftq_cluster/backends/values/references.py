@@ -77,6 +77,11 @@ def _replaced(row: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:
     return (*row[:_VALUE], replace(value), *row[_VALUE + 1 :])
 
 
+def size_of(references: Iterable[Reference]) -> int:
+    """Return the total size of the values in bytes."""
+    return sum([len(stored) for _, stored in references])
+
+
 def omit(_stored: Stored) -> bytes:
     """Replace a reference by an empty value."""
     return b""

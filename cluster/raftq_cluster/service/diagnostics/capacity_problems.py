@@ -5,7 +5,7 @@ is of the space that tasks can use, so other files on it do not count until they
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
@@ -20,6 +20,20 @@ _REFUSED: Final = "New tasks are refused"
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
+class _Limit(NamedTuple):
+    """A node's setting that limits the size of the tasks."""
+
+    resource: str  # as in ``Capacity.lacks``
+    flag: str
+    used_bytes: int
+    max_bytes: int
+    node: str
+
+    @property
+    def percent(self) -> int:
+        return 100 * self.used_bytes // max(1, self.max_bytes)
+
+
 async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) -> list[Problem]:
     """Report what is nearly full. Only the queues and namespaces that the client may read are named."""
 
@@ -30,27 +44,31 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
         return uses
 
     problems = list(_key_problems(status))
-    if _memory_percent(status) >= WARNING_PERCENT:
-        problems.append(_memory_problem(status, await largest(with_disk=False)))
+    capacity = status.capacity
+    max_memory, node = capacity.max_memory
+    for limit in (
+        _Limit("memory", "--max-stored-bytes", capacity.memory_bytes, max_memory, node),
+        _Limit("database", "--max-database-bytes", capacity.database_bytes, capacity.max_database_bytes, status.node),
+    ):  # fmt: skip
+        if limit.percent >= WARNING_PERCENT:
+            uses = await largest(with_disk=limit.resource == "database")
+            problems.append(_limit_problem(status, limit, uses))
     if status.capacity.lacks == "disk" or _filling_disks(status):
         problems += disk_problems(status, await largest(with_disk=True), now_ms)
     return problems
 
 
-def _memory_percent(status: Status) -> int:
-    return 100 * status.capacity.memory_bytes // max(1, status.capacity.max_memory.size_bytes)
-
-
-def _memory_problem(status: Status, uses: Sequence[SpaceUse]) -> Problem:
-    max_bytes, node = status.capacity.max_memory
-    is_refusing = status.capacity.lacks == "memory"
-    how_full = f"{_memory_percent(status)} % of the memory limit of {node} ({_size(max_bytes)})"
+def _limit_problem(status: Status, limit: _Limit, uses: Sequence[SpaceUse]) -> Problem:
+    is_refusing, node = status.capacity.lacks == limit.resource, limit.node
+    how_full = (
+        f"{limit.percent} % of the {limit.resource} limit of {node} ({_size(limit.max_bytes)})"
+    )
     return Problem(
         kind="node_warning",
         severity="critical" if is_refusing else "warning",
         what=f"{_REFUSED}: tasks take {how_full}" if is_refusing else f"Tasks take {how_full}",
         why=f"{_named(uses)}{'' if is_refusing else 'At 100 %, new tasks are refused.'}".strip(),
-        do=_advice(f"raise --max-stored-bytes on {node}", uses),
+        do=_advice(f"raise {limit.flag} on {node}", uses),
         node=node,
     )
 

@@ -70,7 +70,7 @@ class StorageQuotas:
         return refused
 
     def near_limits(self, load: Load, limits: Limits) -> list[StoreLimit]:
-        """Return the limits on memory and disk that the requests in flight could reach, or a prefix's share of them."""
+        """Return the limits on memory, disk and database that the requests in flight could reach, or a prefix's share of them."""
         near, margin = [], limits.max_receiving_bytes
         max_bytes = min(limits.max_stored_bytes, load.max_memory.size_bytes)
         used, reserve = load.memory_bytes, max_bytes // RESERVE_DIVISOR
@@ -88,6 +88,12 @@ class StorageQuotas:
             near.append(StoreLimit(
                 "min_disk_free_bytes", _clamp(reserve), load.disk_room.node, _clamp(load.logical_bytes + room + 1),
                 _clamp(reserve // 2), limits_errors=True, reserve=self._reserve(reserve),
+            ))  # fmt: skip
+        max_bytes, used = limits.database_limit_bytes, load.logical_bytes
+        if self._is_near(used, max_bytes - used, reserve := max_bytes // RESERVE_DIVISOR, margin):
+            near.append(StoreLimit(
+                "max_database_bytes", max_bytes, "", max_bytes, max_bytes // HEADROOM_DIVISOR,
+                reserve=self._reserve(reserve),
             ))  # fmt: skip
         return near
 

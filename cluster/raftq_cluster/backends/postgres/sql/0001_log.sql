@@ -657,7 +657,8 @@ BEGIN
             USING ERRCODE = 'invalid_parameter_value';
     END IF;
     IF v_store.is_full THEN
-        RAISE EXCEPTION 'raftq: the store is full (max_stored_bytes)' USING ERRCODE = 'configuration_limit_exceeded';
+        RAISE EXCEPTION 'raftq: the store is full (max_stored_bytes or max_database_bytes)'
+            USING ERRCODE = 'configuration_limit_exceeded';
     END IF;
     IF split_part(ltrim(v_task->>'queue', '/'), '/', 1) = ANY (v_store.full_prefixes) THEN
         RAISE EXCEPTION 'raftq: the prefix of queue % is over its storage quota', v_task->>'queue'
