@@ -141,9 +141,15 @@ class JobNotFound(RaftqError):  # noqa: N818 - public name
 
 
 class SignalDropped(RaftqError):  # noqa: N818 - public name
-    """The workflow will never receive the signal, although a fork of it may. The message says why."""
+    """The workflow will never receive the signal, nor will a fork of it. The message says why."""
 
     code = "signal_dropped"
+
+
+class SignalConflict(RaftqError):  # noqa: N818 - public name
+    """An earlier signal with this name and id had another value. That one was received, or still can be; this one is not."""
+
+    code = "signal_conflict"
 
 
 class UpdateRejected(RaftqError):  # noqa: N818 - public name

@@ -99,9 +99,9 @@ async def events(id_: str, last_event_id: Annotated[int, Header(ge=0)] = 0) -> S
 async def decide(id_: str, is_approved: Annotated[bool, Body()]) -> None:
     user = "demo"  # take this from your login
     try:
-        # With one id for all decisions, a repeated click is harmless, and an opposite one is dropped.
+        # With one id for all decisions, a repeated click is harmless, and an opposite one is a conflict.
         await answer.job(id=id_).asend("approval", is_approved, id="decision", by=user, wait="20s")
-    except raftq.SignalDropped as error:
+    except (raftq.SignalDropped, raftq.SignalConflict) as error:
         raise HTTPException(409, "This decision came too late.") from error
     except (TimeoutError, raftq.RaftqError) as error:
         raise HTTPException(503, "The decision is not confirmed yet. Try again.") from error

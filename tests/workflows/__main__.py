@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import raftq
-from tests.workflows import incidents, operators, properties, residency, streams
+from tests.workflows import answers, incidents, operators, properties, residency, streams
 
 CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "uninterrupted": properties.check_uninterrupted,
@@ -23,6 +23,8 @@ CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "incidents": incidents.check_incidents,
     "streams": streams.check_streams,
     "updates": properties.check_updates,
+    "answers": answers.check_answers,
+    "rollbacks": properties.check_rollbacks,
 }
 CHECKS_WITH_FAULTS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "faults": properties.check_faults,

@@ -23,6 +23,7 @@ class Ledger(World):
 
     def __init__(self, program: Program) -> None:
         super().__init__(program)
+        self.program = program
         self.violations: list[str] = []
         self.outages: set[int] = set()  # the labels of the work that fails now; an undo has -label
         self.keys = defaultdict[int, list[str]](list)  # by label

@@ -51,18 +51,18 @@ class OperatedRun(Run):
         fault: Fault | None = None,
         position: int = 0,
         deploys: Deploys | None = None,
+        ledger: Ledger | None = None,
     ) -> None:
-        program = saga_of(seed) if deploys is None else deploys.program
+        self.ledger = ledger or Ledger(saga_of(seed) if deploys is None else deploys.program)
         # Otherwise a worker may leave the workflow to other code, or fail it at its start.
         self._is_code_compatible = deploys is None or deploys.kind == "safe"
-        self.ledger = Ledger(program)
         self.counts = Counter[str]()
         self._random = Random(f"operator {seed}")
         self._ids = ["order"]  # of the workflow and its successors
         self._last_fork: tuple[str, int] | None = None  # the original's id, and the step
         self._key = KEY if seed % 3 else ""
         super().__init__(
-            program,
+            self.ledger.program,
             fault,
             position,
             requeues=True,
@@ -210,7 +210,7 @@ def check_operator(seed: int) -> Counter[str]:
     assert max(plain.ledger.refunds.values(), default=1) == 1, "a step was compensated twice"
     fault: Fault = random.choice([*FAULTS, "drains"])
     for run in (plain, OperatedRun(seed, fault, random.randint(1, plain.writes))):
-        _check_end(run)
+        check_end(run)
     return plain.counts + Counter({"undos under an operator": len(plain.ledger.refunds)})
 
 
@@ -218,12 +218,13 @@ def check_operator_and_releases(seed: int) -> Counter[str]:
     """The same holds during deploys and rollbacks, after which the last release understands every journal."""
     deploys = Deploys(saga_of(seed), seed, has_operator=True)
     run = OperatedRun(seed, deploys=deploys)
-    _check_end(run)
+    check_end(run)
     counts = deploys.check(run) + run.counts
     return Counter({f"operator with releases: {name}": it for name, it in counts.items()})
 
 
-def _check_end(run: OperatedRun) -> None:
+def check_end(run: OperatedRun) -> None:
+    """Check the effects, the chain of successors, and the undos of the last run."""
     assert not run.ledger.violations, run.ledger.violations
     *earlier, last = run.reports
     assert [it.successor for it in earlier] == [it.id for it in run.reports[1:]], "two successors"

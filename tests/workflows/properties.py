@@ -25,6 +25,7 @@ from tests.workflows.programs import (
     with_updates,
 )
 from tests.workflows.releases import Deploys
+from tests.workflows.rollbacks import ForkedRun, Incident
 from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
 
 
@@ -71,6 +72,18 @@ def check_releases(seed: int) -> Counter[str]:
     counts = deploys.check(run)
     _check_attempts_and_undos(deploys.program, run)
     return counts
+
+
+def check_rollbacks(seed: int) -> Counter[str]:
+    """After a bad deploy and its rollback, a corrected release ends every workflow. So does the fork that is advised."""
+    incident = Incident(program_of(seed), seed)
+    run = Run(incident.program, deploys=incident)
+    _check_attempts_and_undos(incident.program, run)
+    counts, incident = incident.check(run), Incident(program_of(seed), seed)
+    forked = ForkedRun(incident.program, deploys=incident)
+    assert forked.outcome[0] == "finished", forked.reports
+    incident.check(forked)
+    return counts + Counter({"forks of a mismatch": forked.forks})
 
 
 def _check_attempts_and_undos(program: Program, run: Run) -> int:

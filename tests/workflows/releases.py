@@ -36,6 +36,10 @@ class Release(NamedTuple):
     has_timeouts: bool  # for the first signal and the approval
     concurrency: int
     has_patches: bool = False
+    has_edits: bool = (
+        False  # whether it takes the paths of the patches without calling ``flow.patched``
+    )
+    patch: str = ""  # the name of all patches; by default, each has its own
     typo: int = 0  # the label of the node that raises AttributeError
 
 
@@ -65,7 +69,9 @@ class _Edits(Interpreter):
         return await flow.step(Work(self._world, node).run)
 
     def _is_patched(self, node: Node) -> bool:
-        return self._release.has_patches and self._flow.patched(str(node.label))
+        release = self._release
+        name = release.patch or str(node.label)
+        return release.has_edits or (release.has_patches and self._flow.patched(name))
 
     async def _addition(self, node: Node) -> Any:
         """The new step comes long after the call, so no command of that entry shows the patch."""
@@ -133,10 +139,12 @@ class Deploys:
     With an operator, forks pass each point again. So the only typo is before the first step, where it can undo nothing.
     """
 
-    def __init__(self, program: Program, seed: int, *, has_operator: bool = False) -> None:
+    def __init__(
+        self, program: Program, seed: int, *, has_operator: bool = False, kind: str = ""
+    ) -> None:
         self._random = random = Random(f"releases {seed}")
         self._has_operator = has_operator
-        self.kind = random.choice(KINDS)
+        self.kind = kind or random.choice(KINDS)
         self.program = program._replace(
             root=_with_edits(program.root, random, adds_waits=not has_operator)
         )

@@ -1,14 +1,15 @@
 """A sample of the random workflows of ``scripts/e2e workflows``."""
 
 import logging
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from raftq.wire.journal import forks
-from raftq.workflows import compatibility
+from raftq.workflows import compatibility, fork_point
 from tests.support.mutation import mutate
-from tests.workflows import incidents, operators, properties, residency, streams
+from tests.workflows import answers, incidents, operators, properties, residency, streams
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
@@ -65,6 +66,17 @@ def test_operator_of_random_workflow_repeats_and_skips_no_effect_during_deploys(
     operators.check_operator_and_releases(seed)
 
 
+@pytest.mark.parametrize("seed", [2, 4, 17])
+def test_fork_of_random_workflow_keeps_its_answers(seed):
+    answers.check_answers(seed)
+
+
+def test_corrected_release_ends_random_workflows_after_a_bad_deploy():
+    counts = sum(map(properties.check_rollbacks, range(5)), Counter())
+    assert counts["journals of a bad deploy"]
+    assert counts["forks of a mismatch"]
+
+
 @pytest.mark.parametrize("seed", [*range(25), 37, 55, 203_861])
 def test_incidents_of_random_workflows_repeat_skip_and_leave_nothing(seed):
     incidents.check_incidents(seed)
@@ -107,6 +119,20 @@ MUTANTS = {
         "",
         properties.check_releases,
         40,
+    ),
+    "a default fork acts on another answer": (
+        fork_point.ForkPoint._expect,
+        "if not self._is_answered(it)",
+        "if False",
+        answers.check_answers,
+        2,
+    ),
+    "a fork has applied a dropped update": (
+        forks._stays_dropped,
+        'standing == "ended"',
+        "False",
+        answers.check_answers,
+        4,
     ),
     "a step was compensated twice": (
         forks._obstacles,

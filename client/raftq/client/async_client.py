@@ -94,6 +94,7 @@ from raftq.wire.events import (
     TaskEventsRequest,
 )
 from raftq.wire.formats import encode
+from raftq.wire.journal.signals import UNAWAITED
 from raftq.wire.membership import ClusterReply
 from raftq.wire.names import dead_letter_queue, role_of
 from raftq.wire.queue_settings import (
@@ -775,7 +776,7 @@ class AsyncClient:
             start=start or UNSET,
             by=by,
             claimant=self.claimant,
-            idempotency_key=self._calls.new_key(),
+            idempotency_key=("" if duration_ms(wait) else UNAWAITED) + self._calls.new_key(),
         )
         return await self._calls.signal(request, duration_ms(wait))
 

@@ -38,7 +38,7 @@ class JobHeader(Struct, frozen=True, kw_only=True, gc=False):
 
     # Set by the node when it forks a workflow.
     successor: Id | None = None
-    fork_of: tuple[Id, int] | None = None
+    fork_of: tuple[Id, int, str] | None = None
 
 
 class InvalidHeader(JobHeader, frozen=True, kw_only=True, gc=False):

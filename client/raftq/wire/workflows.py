@@ -29,7 +29,7 @@ MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's 
 ANY_SIGNAL: Final = "*"
 
 WorkflowState: TypeAlias = JobState
-DeliveryState: TypeAlias = Literal[SignalState, "stalled", "unknown"]
+DeliveryState: TypeAlias = Literal[SignalState, "stalled", "conflict", "unknown"]
 
 
 class WorkflowStart(Document):
@@ -106,8 +106,9 @@ class DeliveryReply(TopLevelReply, kw_only=True):
       another token's request, you need the permission ``read``.
     - ``pending``: the time has passed. It has received the update, and can still answer.
     - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
+    - ``conflict``: an earlier signal with this name and id had another value. That one was received, or still can be.
     - ``unread``: the time has passed. The signal is still buffered, and can be consumed or dropped later.
-    - ``stalled``: it has failed with the signal unread, and reads it if it is requeued.
+    - ``stalled``: it has failed with the signal unread, and reads it if it is requeued or forked.
     - ``unknown``: the signal was stored, but the node cannot find out what became of it.
 
     ``started`` says whether a request with ``start`` has started the workflow, which a rejection does not undo.
@@ -123,7 +124,7 @@ class DeliveryReply(TopLevelReply, kw_only=True):
 
 
 class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
-    """Run a workflow that has ended or failed again: the one with ``id``, or with ``workflow`` and ``key``.
+    """Run a workflow again that has ended, has failed or does not match its code: the one with ``id``, or with ``workflow`` and ``key``.
 
     The new workflow takes over the key and the pending compensations. It reuses the steps before ``step``, and runs the
     others with new idempotency keys. The default is the workflow's ``fork_step``, unless it has ``fork_needs_step``.
@@ -172,7 +173,7 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     numbers of the steps that a requeue runs again. ``fork_step`` is the default step of a fork, if there is one, and
     ``successor`` the id of its fork. If it has ended or failed and cannot be requeued, ``requeue_refusal`` says why, and
     what to run instead. ``fork_needs_step`` says that a fork must name its step, because it may repeat one that has
-    succeeded and was not compensated.
+    succeeded and was not compensated, or contradict the answer to an update.
 
     ``truncated`` says that the timeline is incomplete. It has at most 20,000 rows of each kind and 4 MiB of values;
     further values are ``"<omitted>"``. A value that cannot be decoded is ``"<unreadable>"``.

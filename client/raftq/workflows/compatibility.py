@@ -33,6 +33,11 @@ _STATES: Final = {  # by ``JournalEntry.outcome``
 class CodeChanged(Exception):  # noqa: N818 - public name
     """The code of a workflow does not match its journal. It is never raised inside the body."""
 
+    def __init__(self, message: str, step: int = 0) -> None:
+        super().__init__(message)
+        self.step = step
+        """The number of a step whose stored result the code cannot use, or 0."""
+
 
 class Replay(NamedTuple):
     """A journal's entries, and the indexes of those that are superseded, and of those in which each patch applies."""

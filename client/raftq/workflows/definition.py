@@ -34,6 +34,7 @@ from raftq.workflows.determinism import warn_about_nondeterminism
 from raftq.workflows.flow import AsyncFlow, RunningBody, running_body
 from raftq.workflows.handles import WorkflowHandle
 from raftq.workflows.machine import WorkflowMachine
+from raftq.workflows.patch_inference import replayed
 from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.runner import Program, Runner
 from raftq.workflows.sync_flow import BodyThread, Flow
@@ -242,7 +243,7 @@ class WorkflowSpec(JobSpec):
         self._inspect_once()
         machine = WorkflowMachine(self.body, task.id, task.key)
         try:
-            machine.replay(entries)
+            machine = replayed(machine, entries)
             if not machine.has_started():
                 refuse_started_job(task)
             # The jobs among the arguments may not have ended yet.

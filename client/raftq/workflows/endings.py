@@ -16,7 +16,14 @@ from raftq.wire.durations import DAY_MS
 from raftq.wire.job_header import ZONES
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
-from raftq.wire.journal.forks import default_step, fork_advice, repeated_success
+from raftq.wire.journal.forks import (
+    default_step,
+    fork_advice,
+    fork_command,
+    last_without_obstacle,
+    objection,
+    unfinished_undo,
+)
 from raftq.worker.completions import Completion, Kind
 from raftq.worker.error_text import format_error, truncate
 from raftq.workflows import status
@@ -95,16 +102,16 @@ class Endings:
         since = last.since if last is not None and last.code == code else now_ms
         return wire.StuckReason(code, truncate(text), since)
 
-    def code_changed(self, error: CodeChanged, now_ms: int, progress_ms: int) -> Completion:
-        """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour.
-
-        ``progress_ms`` is the time of its last entry. The claim that wrote it may have ended without clearing the problem.
-        """
-        task = self._task
+    def code_changed(self, error: CodeChanged, machine: WorkflowMachine, now_ms: int) -> Completion:
+        """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""
+        task, advice = self._task, self._advice_for_mismatch(error, machine)
         problem = self._problem("code_changed", str(error), now_ms)
-        problem.since = max(problem.since, progress_ms)
+        # The claim that wrote the last entry may have ended without clearing the problem.
+        problem.since = max(problem.since, machine.entries[-1].time if machine.entries else 0)
         if now_ms - problem.since >= MAX_INCOMPATIBLE_MS:
-            err = truncate(f"{error}; for an hour, no worker's code has matched the workflow")
+            err = truncate(
+                f"{error}; for an hour, no worker's code has matched the workflow{advice}"
+            )
             change = task.change(
                 queue=self._function.dead_letter_queue,
                 delay=0,
@@ -115,13 +122,21 @@ class Endings:
             return self._journal.completion(self._ending("moved", change))
         change = task.change(
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
-            err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}"),
+            err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}{advice}"),
             reason_code="incompatible",
             # They may be all that shows that it has run as a job.
             expired_leases=task.expired_leases if is_started_job(task) else None,
             status=wire.Waits(problem=problem),
         )
         return self._journal.completion(self._ending("released", change))
+
+    def _advice_for_mismatch(self, error: CodeChanged, machine: WorkflowMachine) -> str:
+        """Return a line with the fork that reuses only what this code understands, or "" if none would work."""
+        if self._task.parent or not machine.has_started() or unfinished_undo(machine.entries):
+            return ""
+        step = last_without_obstacle(machine.entries, error.step or machine.command_count + 1)
+        command = fork_command(self._task.id, step)
+        return f"\nTo run it with this code from step {step} on: {command}" if step else ""
 
     def cancelled(self, reason: str, code: ReasonCode = "cancelled") -> Completion:
         """End the workflow as cancelled."""
@@ -161,7 +176,7 @@ class Endings:
         elif failure.needs_fork and not task.parent:
             code = "needs_fork"
             default = default_step([*machine.entries, last])
-            named = default if repeated_success(machine.entries, default) else 0
+            named = default if objection(machine.entries, default) else 0
             err += f"\n{fork_advice(task.id, 'no step would run again', step=named)}"
         journal = self._journal
         is_short = journal.length < MAX_RESUMED_ENTRIES and journal.size_bytes < MAX_RESUMED_BYTES

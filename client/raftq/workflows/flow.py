@@ -213,7 +213,8 @@ class BaseFlow:
     def patched(self, name: str) -> bool:
         """Return False if the workflow passed this place before the code had this call, and otherwise True.
 
-        Once it has returned True, only code with this call or with :meth:`retire_patch` can continue the workflow.
+        It also returns True if the journal matches only the new path, because a release has had that without this call.
+        Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the workflow.
         """
         return self._machine.patched(name)
 

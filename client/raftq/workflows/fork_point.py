@@ -1,28 +1,37 @@
 """The part of a fork's replay in which the body stops repeating the original's decisions. Pure.
 
-It begins when the body has asked for the last command that the fork reuses, which may be in the middle of an entry. It
-ends with the event ``Forked``, whose entry records the patches of this part. :mod:`raftq.wire.journal.forks` has the journal.
+It begins when the body has asked for the last command that the fork reuses, and has given the last answer that it keeps.
+That may be in the middle of an entry. It ends with the event ``Forked``, whose entry records the patches of this part. :mod:`raftq.wire.journal.forks` has the journal.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic
+from typing import Final, Generic
 
 from raftq.wire.journal.entries import Forked, JournalEntry, Row
+from raftq.wire.journal.forks import answered_in
 from raftq.workflows.matching import C, is_optional
+
+_ANSWER: Final = "answer"  # beside the kinds of commands
 
 
 class ForkPoint(Generic[C]):
-    """At the fork point, calls ``on_pass`` with its entry. ``pending`` returns the commands not yet recorded."""
+    """At the fork point, calls ``on_pass`` with its entry. ``pending`` returns the commands not yet recorded.
+
+    ``is_answered`` takes the number of an update.
+    """
 
     def __init__(
-        self, on_pass: Callable[[JournalEntry], None], pending: Callable[[], Iterable[C]]
+        self,
+        on_pass: Callable[[JournalEntry], None],
+        pending: Callable[[], Iterable[C]],
+        is_answered: Callable[[str], bool],
     ) -> None:
         self.is_passed = False
         """Whether the body is between the fork point and ``Forked``."""
         self.asked: list[C] = []
         """The commands that were pending at the fork point, if that is in the current entry."""
-        self._on_pass, self._pending = on_pass, pending
+        self._on_pass, self._pending, self._is_answered = on_pass, pending, is_answered
         self._entries: Sequence[
             JournalEntry
         ] = ()  # the rest of the journal, while the fork point is ahead
@@ -40,12 +49,21 @@ class ForkPoint(Generic[C]):
         if entries and not self.is_passed:  # otherwise that entry first ends an earlier fork's part
             rows = [row for row in entries[0].commands if not is_optional(row)]
             self._missing = Counter((row.kind, row.name) for row in rows)
+            answers = [it for it in answered_in(entries[0]) if not self._is_answered(it)]
+            self._missing.update((_ANSWER, number) for number in answers)
             self.note(*[it.row for it in self._pending() if not is_optional(it.row)])
 
     def note(self, *rows: Row) -> None:
         """Count commands that the body has asked for."""
+        self._count((row.kind, row.name) for row in rows)
+
+    def note_answer(self, number: str) -> None:
+        """Count the answer to an update."""
+        self._count([(_ANSWER, number)])
+
+    def _count(self, keys: Iterable[tuple[str, str]]) -> None:
         if self._entries and not self.is_passed:
-            self._missing -= Counter((row.kind, row.name) for row in rows)
+            self._missing -= Counter(keys)
             if not self._missing:
                 self.reach()
 

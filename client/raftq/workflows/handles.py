@@ -15,6 +15,7 @@ from raftq.errors import (
     NotFound,
     OutcomeUnknown,
     RaftqError,
+    SignalConflict,
     SignalDropped,
     SignalTimeout,
     UpdateRejected,
@@ -79,6 +80,7 @@ class WorkflowHandle(Job[R_co]):
             Overloaded: the workflow has too many unread signals (``max_unread_bytes``). Nothing was sent.
             SignalDropped: with ``wait``, if the value has the wrong type, or the workflow has ended without reading
                 it, had already failed, or does not exist.
+            SignalConflict: with ``wait``, if an earlier signal with this id had another value.
             SignalTimeout: the signal is still buffered after ``wait``, or until the failed workflow is requeued.
             OutcomeUnknown: it is not known what became of the signal, for example because the workflow was deleted.
             Reject: you pass ``wait`` inside a job or a step, which must not wait. Nothing is sent.
@@ -112,8 +114,8 @@ class WorkflowHandle(Job[R_co]):
         Raises:
             UpdateRejected: the body has called ``reject``.
             SignalDropped: the body will never receive this value: the workflow has ended, had already failed or does
-                not exist, or the id was used with another value. But a later fork gets the unread updates, so send it
-                again only with the same ``id``.
+                not exist.
+            SignalConflict: an earlier request with this ``id`` had another value. That one was applied, or still can be.
             UpdateUnanswered: the body has received it, but has ended, failed or restarted without an answer, or has
                 discarded the request. Or the reply is no longer kept, or belongs to another token.
             SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
@@ -243,14 +245,14 @@ class WorkflowHandle(Job[R_co]):
         ``read().steps`` has the numbers. By default, it continues where this workflow has failed or was cancelled, or
         at the first step that was undone. It takes over the key and the undos of the steps that it reuses. From there
         on, it has new idempotency keys, new random values and today's patches, and needs the signals again that this
-        workflow has read. It starts at once, even if this workflow was delayed. Today's timeout begins, and other timers
+        workflow has read or dropped. It keeps the answers to updates from before that step. It starts at once, even if this workflow was delayed. Today's timeout begins, and other timers
         keep the time that they had left. A dead-lettered original becomes cancelled.
 
         Raises:
-            ValueError: the workflow is running, was already forked, or has lost its key to a newer one; a requeue must
+            ValueError: the workflow is running and matches its code, was already forked, or has lost its key to a newer one; a requeue must
                 first retry an undo; it is the child of a workflow that has failed, or was cancelled or forked; ``step`` is
                 not given, and it only lacks compatible code, or the fork could repeat a step that has succeeded and was not
-                compensated; or there is no such step, or an earlier one cannot be reused.
+                compensated, or contradict an answer; or there is no such step, or an earlier one cannot be reused.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)
@@ -291,6 +293,8 @@ def _error_of(name: str, reply: DeliveryReply) -> RaftqError:
     match reply.state:
         case "dropped":
             return SignalDropped(f"the signal {name} was dropped{why}")
+        case "conflict":
+            return SignalConflict(f"the signal {name} was not applied again{why}")
         case "rejected":
             return UpdateRejected(reply.reason or "")
         case "unanswered":

@@ -16,7 +16,7 @@ cancelled nevertheless, as its sender was told.
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain, islice, zip_longest
 from random import Random
@@ -141,10 +141,15 @@ class WorkflowMachine:
     is_cancel_requested = has_timed_out = is_replaying = False
     cancel_reason = ""
 
-    def __init__(self, body: Body, id_: str = "", key: str = "") -> None:
+    def __init__(
+        self, body: Body, id_: str = "", key: str = "", inferred: Collection[str] = ()
+    ) -> None:
+        self._task_id, self._inferred = id_, inferred  # see ``patch_inference``
         self.id, self.key = id_, key  # a copied journal overrides the id, up to its end
         self.children = ChildCounts(self._unfinished_children)
         self.loop = BodyLoop(self.timer)
+        self._init_signals()
+        self._init_patches()
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
         self.cancelled_timers: list[int] = []  # since the last entry
@@ -155,7 +160,9 @@ class WorkflowMachine:
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
         self._noted_waiting: list[list[str]] = []  # the last ``JournalEntry.waiting``
-        self.fork_point = ForkPoint[Command](self._become_fork, lambda: self.pending)
+        self.fork_point = ForkPoint[Command](
+            self._become_fork, lambda: self.pending, self.replies.is_closed
+        )
         self.predecessors: list[str] = []  # if it is a fork
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entries: list[JournalEntry] = []  # the journal; a replay has reached ``entry_count``
@@ -167,9 +174,6 @@ class WorkflowMachine:
         self._timeout_ms = self._redone_ms = 0
         self._deadline: Command | None = None
         self._main: asyncio.Task[None] | None = None
-        self._recorded_patches: list[str] | None = None  # of the replayed entry, if it is decided
-        self._patches: dict[str, bool] = {}
-        self._retired: set[str] = set()
         self._maps_begun = Counter[str]()
         self._recorded_maps: dict[str, int] = {}
         self._mismatch = ""  # found while the body ran, in which CodeChanged must not be raised
@@ -187,7 +191,11 @@ class WorkflowMachine:
         self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # of asyncio, that have fired
         self._body_error: BaseException | None = None  # which that of an undo may replace
         self._commands_before_cancel = 0
-        self._init_signals()
+
+    def _init_patches(self) -> None:
+        self._recorded_patches: list[str] | None = None  # of the replayed entry, if it is decided
+        self._patches: dict[str, bool] = {}
+        self._retired: set[str] = set()
 
     def _init_signals(self) -> None:
         self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
@@ -205,6 +213,15 @@ class WorkflowMachine:
         self.backlog = SignalBacklog()
 
     # --- for the runner -------------------------------------------------------------------------
+
+    def blank(self, inferred: Collection[str]) -> "WorkflowMachine":
+        """Return a new machine for the same task, in which these patches are True even if the journal lacks them."""
+        return WorkflowMachine(self._body, self._task_id, self.key, inferred)
+
+    @property
+    def declined_patches(self) -> list[str]:
+        """The names for which ``flow.patched`` has returned False, in that order."""
+        return [it for it, is_new in self._patches.items() if not (is_new or it in self._retired)]
 
     def replay(self, entries: Sequence[JournalEntry]) -> None:
         """Rebuild the state from a journal, or from the rest after this machine's own last entry. Raises CodeChanged."""
@@ -612,6 +629,7 @@ class WorkflowMachine:
         self.payload_bytes += size_of(stored)
         self._last_asked_at = self.event_count
         self._refresh_id(signal)
+        self.fork_point.note_answer(number)
         if stored.state != reply.state:
             was, now = (
                 ("rejected", "accepts") if reply.state == "replied" else ("accepted", "rejects")
@@ -654,6 +672,7 @@ class WorkflowMachine:
             else:
                 recorded = self._recorded_patches
                 self._patches[name] = recorded is None or name in recorded
+            self._patches[name] |= name in self._inferred
             self._new_patches += [name] if self._patches[name] else []
         return self._patches[name]
 
@@ -783,7 +802,9 @@ class WorkflowMachine:
             try:
                 result = command.decode(msgspec.json.decode(done.result), done.zones)
             except TypeError as error:
-                raise CodeChanged(f"step {done.number}, {command.row.name}: {error}") from None
+                raise CodeChanged(
+                    f"step {done.number}, {command.row.name}: {error}", done.number
+                ) from None
         if command.undo is not None:
             self.undos[command] = deepcopy(result)
         if command.done():

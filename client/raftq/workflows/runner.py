@@ -27,7 +27,7 @@ from raftq.wire.jobs import ON_REQUEST, SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal import signals
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
-from raftq.wire.journal.forks import copy_of, fork_advice, has_failed
+from raftq.wire.journal.forks import fork_advice, has_failed, resumed_journal
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import running_task
@@ -44,6 +44,7 @@ from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
 from raftq.workflows.journal import Draft, Journal, count_fitting, read_ended_child
 from raftq.workflows.machine import CHILD_KINDS, Body, Command, WorkflowMachine
+from raftq.workflows.patch_inference import replayed
 from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.values import to_raw
 
@@ -141,9 +142,8 @@ class Runner:
         try:
             if successor := self._header.successor:  # someone has moved it back
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
-            self._run_body(
-                self._machine.replay, entries[1:] if self._machine.has_started() else entries
-            )
+            new = entries[1:] if self._machine.has_started() else entries
+            self._machine = replayed(self._machine, new, self._run_body)
             if self._machine.has_started():
                 self._resume()
             else:
@@ -157,8 +157,7 @@ class Runner:
                 return self._endings.cancelled(cancel.text or ON_REQUEST)
             if not isinstance(error, CodeChanged):
                 raise
-            progress_ms = entries[-1].time if entries else 0
-            return self._endings.code_changed(error, self._now_ms(), progress_ms)
+            return self._endings.code_changed(error, self._machine, self._now_ms())
         finally:
             if not self._is_cached:
                 self._run_body(self._machine.close)
@@ -522,7 +521,7 @@ class Runner:
             read = partial(read_ended_child, client, command.resumes, command.row.name)
             entries = await through_outages(client, read)
             if has_failed(entries) and (id_ := inserts[command].id):
-                entries = copy_of(entries, command.resumes)
+                entries = resumed_journal(entries, command.resumes)
                 copies += [Append(id_, 0, position, it) for position, it in enumerate(entries)]
             else:
                 del inserts[command]

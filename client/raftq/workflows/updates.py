@@ -161,6 +161,10 @@ class Replies:
         self.unstored[number] = reply
         return reply
 
+    def is_closed(self, number: str) -> bool:
+        """Return whether the body has received an update, and can no longer answer it."""
+        return number in self.updates and number not in self._open
+
     def abandon(self, reason: str, *, only_unreferenced: bool = False) -> None:
         """Close open requests without an answer. The body cannot observe this, so it need not be deterministic."""
         for number, request in list(self._open.items()):

@@ -14,12 +14,15 @@ from raftq.wire.journal.entries import (
     JournalEntry,
     Redo,
     Row,
+    Seen,
     Signal,
     Start,
     Stopped,
     StoredError,
+    UpdateReply,
     failed_child_refusal,
 )
+from raftq.wire.journal.forks import ForkOf
 
 START, SIGNAL = Start(Raw(b"{}"), "old"), Signal("go", Raw(b"1"))
 STEP, JOB, CHILD = (Row(kind, "f", {}) for kind in ("step", "job", "workflow"))
@@ -102,7 +105,7 @@ def test_unfinished_undo_is_the_step_whose_undo_a_requeue_retries():
 
 
 def test_has_failed_only_if_the_journal_ends_with_the_failure():
-    fork = forks.forked_journal(COMPENSATED, "a", 1, "new", "")
+    fork = forks.forked_journal(COMPENSATED, ForkOf("a", 1), "new", "")
     assert list(map(forks.has_failed, [COMPENSATED, COMPENSATED[:4], fork])) == [True, False, False]
 
 
@@ -123,7 +126,7 @@ def test_deadline_of_counts_only_timeouts_that_ran_when_the_step_failed():
 def test_forked_journal_keeps_only_events_after_the_fork_point():
     entries = journal([START, STEP], [Done(1)], [SIGNAL, Cancel(), STEP], [SIGNAL, Done(2)])
     entries[1].patches = ["old"]
-    assert forks.forked_journal(entries, "a", 2, "new", "b") == [
+    assert forks.forked_journal(entries, ForkOf("a", 2), "new", "b") == [
         JournalEntry(0, [replace(START, id="a")], [STEP], fork="new", fork_id="b"),
         JournalEntry(1, [Done(1)]),
         JournalEntry(2, [SIGNAL]),
@@ -147,12 +150,15 @@ def test_repeated_success_is_the_first_that_was_not_compensated(entries, number)
 
 
 def test_later_signals_keeps_none_of_a_full_journal():
-    assert forks.later_signals(journal([START, STEP], [SIGNAL, Full("")]), 1) == ([], ["go"])
+    assert forks.later_signals(journal([START, STEP], [SIGNAL, Full("")]), 1, "requeueable") == (
+        [],
+        ["go"],
+    )
 
 
 def test_forked_journal_has_late_results_and_the_timers_before_them():
     entries = journal([START, TIMER, STEP, TIMER, STEP], [Done(1), Done(4), Done(2), Done(3)])
-    head, *tail, _ = forks.forked_journal(entries, "a", 4, "new", "")
+    head, *tail, _ = forks.forked_journal(entries, ForkOf("a", 4), "new", "")
     assert (head.commands, tail) == (
         [TIMER, STEP, TIMER],
         [JournalEntry(0, [Done(n)]) for n in (1, 2)],
@@ -160,9 +166,9 @@ def test_forked_journal_has_late_results_and_the_timers_before_them():
 
 
 def test_forked_journal_of_a_fork_names_all_predecessors():
-    first = forks.forked_journal(COMPENSATED, "a", 1, "one", "b")
+    first = forks.forked_journal(COMPENSATED, ForkOf("a", 1), "one", "b")
     second = forks.forked_journal(
-        [*first, JournalEntry(5, [Forked(False)], [STEP])], "b", 1, "two", "c"
+        [*first, JournalEntry(5, [Forked(False)], [STEP])], ForkOf("b", 1), "two", "c"
     )
     redo = Redo([], "forked at step 1", ["b", "a"])
     start = replace(START, id="a")
@@ -174,7 +180,21 @@ def test_forked_journal_of_a_fork_names_all_predecessors():
 
 
 def test_forked_journal_is_empty_if_the_workflow_never_started():
-    assert forks.forked_journal(journal([Cancel()]), "a", 1, "new", "") == []
+    assert forks.forked_journal(journal([Cancel()]), ForkOf("a", 1), "new", "") == []
+
+
+def test_forked_journal_of_a_restart_that_has_not_begun_keeps_its_answers():
+    seen = Seen(["2:go1"])
+    assert forks.forked_journal(
+        journal([replace(SIGNAL, id="dropped"), seen]), ForkOf("a", 1), "new", ""
+    ) == journal([seen])
+
+
+def test_lost_answers_names_the_first_ten():
+    entries = journal([START, STEP], [SIGNAL] * 12)
+    entries[1].replies = {f"{n} go": UpdateReply("replied") for n in range(1, 13)}
+    assert forks.lost_answers(entries, 1) == ", ".join(["go"] * 10) + " and 2 more"
+    assert (forks.lost_answers(entries, 2), forks.lost_answers([], 1)) == ("", "")
 
 
 def test_fork_advice_names_the_workflow_to_fork():

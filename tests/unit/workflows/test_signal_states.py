@@ -66,7 +66,7 @@ def test_second_decision_is_unread_until_the_end_drops_it(jobs, order):
     assert handle.send("approval", Decision(approved=True), id="1", wait=0)
     with pytest.raises(raftq.SignalDropped, match="ended without reading"):
         handle.send("approval", Decision(approved=False), id="2", wait=0)
-    with pytest.raises(raftq.SignalDropped, match="another value"):
+    with pytest.raises(raftq.SignalConflict, match="another value"):
         handle.send("approval", Decision(approved=False), id="1", wait=0)
 
 
@@ -163,7 +163,7 @@ def test_send_with_wait_notices_another_value_after_a_restart(jobs, counter, oth
     handle = counter.enqueue()
     for _ in range(2):
         assert handle.send("add", 1, id="a", wait="5s")
-    with pytest.raises(raftq.SignalDropped, match="another value"):
+    with pytest.raises(raftq.SignalConflict, match="another value"):
         handle.send("add", other, id="a", wait="5s")
 
 

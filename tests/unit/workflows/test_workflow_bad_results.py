@@ -85,7 +85,7 @@ def test_result_of_another_release_waits_for_its_code_and_gets_advice_that_works
     handle = deploy(app, lambda flow: flow.child(release)).enqueue()
     jobs.advance()
     assert "compatible code" in handle.status().reason
-    with pytest.raises(raftq.InvalidRequest, match=f"roll back.*raftq rm --force {handle.id}"):
+    with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id} --step 1"):
         handle.fork()
     release = new
     jobs.advance("1m")

@@ -38,7 +38,7 @@ def test_problems_report_code_mismatch_until_rollback(app, jobs):
         (problem,) = problems(app)
         assert (problem.kind, problem.queue, problem.tasks) == ("code_mismatch", order.queue, 3)
     assert "step 1 was" in problem.why
-    assert "flow.patched" in problem.do == app.client.reason(handles[0].id).do
+    assert "flow.patched" in problem.do in [app.client.reason(it.id).do for it in handles]
     release[0] = str
     jobs.advance("1m")
     assert (problems(app), handles[0].status().state) == ([], "finished")

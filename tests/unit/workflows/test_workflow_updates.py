@@ -48,7 +48,7 @@ def test_update_with_same_id_gets_same_answer(jobs, counter, between):
         with pytest.raises(raftq.UpdateRejected, match=r"^too few$"):
             handle.update(add, -1, id="a")
         assert handle.update(add, 5, id="b") == 5
-        with pytest.raises(raftq.SignalDropped, match="another value"):
+        with pytest.raises(raftq.SignalConflict, match="another value"):
             handle.update(add, 6, id="b")
         for each in commands:
             handle.send(command, each, wait="5s")
@@ -333,25 +333,6 @@ def test_with_start_starts_no_second_workflow_after_a_failure(jobs, counter):
         with pytest.raises(raftq.UpdateUnanswered, match="has failed"):
             handle.update(fill, 70_000, id="a")
     assert len(counter.list()) == 1
-
-
-def test_fork_answers_the_retry_of_an_update_that_the_original_has_dropped(app, jobs):
-    @app.workflow
-    async def slow(flow) -> None:
-        await flow.sleep("1h")
-        while request := await flow.receive(add):
-            request.reply(7)
-
-    handle = slow.enqueue()
-    handle.send(add, 1, id="a")
-    jobs.advance()
-    handle.cancel()
-    with pytest.raises(raftq.SignalDropped):
-        handle.update(add, 1, id="a")
-    fork = handle.fork(step=1)
-    jobs.advance("1h")
-    assert answers(fork) == [("replied", 7)]
-    assert (fork.update(add, 1, id="a"), len(answers(fork))) == (7, 1)
 
 
 def test_replies_leave_the_reserve_of_a_full_journal_to_the_undos(app, jobs, log, monkeypatch):

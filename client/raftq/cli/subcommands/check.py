@@ -250,7 +250,7 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
             if replay.is_workflow:
                 noun, advice = (
                     "workflows",
-                    "keep the old code for them, and guard the change with flow.patched",
+                    "keep both paths in the code, and choose between them with flow.patched",
                 )
             message = f"{replay.queue}: {why} ({noun} that could not continue: {len(reasons)}, such as {id_})"
             findings.append(Finding(CRITICAL, message, next_step=f"{advice}; see raftq get {id_}"))

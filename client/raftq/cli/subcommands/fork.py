@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     "--step",
     type=click.IntRange(min=1),
     help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
-    " cancelled, or the first step that was compensated; required if that would repeat a step that has succeeded]",
+    " cancelled, or the first step that was compensated; required if that would repeat a step that has succeeded, or contradict the answer to an update]",
 )
 @click.option("--all", "everything", is_flag=True, help="All workflows that have failed in QUEUE.")
 @error_filter_options
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 def command(
     invocation: Invocation, name: str, step: int | None, errors: "ErrorFilter", *, everything: bool
 ) -> int:
-    """Continue a workflow that has ended or failed as a new workflow, and print its id.
+    """Continue a workflow that has ended, has failed or does not match its code as a new workflow, and print its id.
 
     The new workflow takes over the key and the pending compensations, so a workflow can be forked only once. It reuses
     the steps before --step, and runs the others with new idempotency keys. The command first names these steps, and asks
@@ -70,7 +70,8 @@ def command(
 
 def _repeated(client: "Client", id_: str, step: int | None) -> str:
     from raftq.cli.workflow_details import repeated_steps
-    from raftq.wire.journal.forks import later_signals, rows_of
+    from raftq.wire.journal.forks import Standing, later_signals, lost_answers, rows_of
+    from raftq.wire.journal.signals import may_be_awaited
     from raftq.wire.printable import printable
     from raftq.workflows.journal import read_journal
 
@@ -79,14 +80,24 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
         return "the steps that run again cannot be shown without the permission read"
     if workflow.successor:
         return f"its interrupted fork {workflow.successor} is completed"
-    if not workflow.steps:
-        return "the fork starts at once, without any delay, and runs all its steps"
-    step = step or workflow.fork_step
+    step = step or workflow.fork_step or 1
     steps = workflow.steps[step - 1 :]
     text = repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
+    if not workflow.steps:
+        text = "the fork starts at once, without any delay, and runs all its steps"
     entries = bridge_of(client).run(lambda it: read_journal(it, id_)) if workflow.signals else []
-    _, lost = later_signals(entries, min(step, len(rows_of(entries)) + 1))
-    return printable(f"{text}; send these signals again: {', '.join(lost)}") if lost else text
+    step = min(step, len(rows_of(entries)) + 1)
+    is_incompatible = entries and client.task(id_).reason_code == "incompatible"
+    standing: Standing = "incompatible" if is_incompatible else "ended"
+    dropped = dict.fromkeys(
+        it.name for it in workflow.signals if it.state == "dropped" and may_be_awaited(it)
+    )
+    notes = {
+        "it may contradict the answers to": lost_answers(entries, step, standing),
+        "send these signals again:": ", ".join(later_signals(entries, step, standing)[1]),
+        "these signals stay dropped:": ", ".join(dropped),
+    }
+    return printable("; ".join([text, *(f"{note} {it}" for note, it in notes.items() if it)]))
 
 
 def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:

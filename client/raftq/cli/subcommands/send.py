@@ -59,7 +59,7 @@ def command(
     """Send the signal NAME to a workflow, even before it waits for it.
 
     VALUE is JSON or plain text, by default true. With --wait, the reply to an update is printed as JSON. The exit
-    code is 3 if the update is rejected, 1 if it is consumed and gets no reply, 4 if the signal is dropped, as when
+    code is 3 if the update is rejected or its id had another value, 1 if it is consumed and gets no reply, 4 if the signal is dropped, as when
     the workflow has ended or failed, and 7 if it can still be read or answered.
     """
     from raftq.cli.subcommands.put import parse_value
@@ -102,7 +102,12 @@ def _report(reply: "DeliveryReply") -> int:
         click.echo(json_text(reply.reply))
     else:
         click.echo(state + why, err=True)
-    return {"dropped": NOTHING, "rejected": CONFLICT, "unanswered": ERROR}.get(state, OK)
+    return {
+        "dropped": NOTHING,
+        "rejected": CONFLICT,
+        "conflict": CONFLICT,
+        "unanswered": ERROR,
+    }.get(state, OK)
 
 
 def _undecided(what: str, signal_id: str) -> int:

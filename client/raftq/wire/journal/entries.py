@@ -38,7 +38,7 @@ MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
 MAX_NOTED_RECEIVES: Final = 20  # in ``JournalEntry.waiting``, which each change repeats
 MAX_NOTED_NAMES: Final = 10  # of each
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
-# The header field of a fork whose journal is not complete yet: the id of its original, and its step.
+# The header field of a fork whose journal is not complete yet: its ``forks.ForkOf``.
 FORK_OF: Final = "fork_of"
 UNREADABLE: Final = "<unreadable>"  # stands for a value that cannot be decoded, such as 1e999
 _UID_BYTES: Final = 10
@@ -109,6 +109,14 @@ class Start(_Event):
     """In a copy of a journal, the id of the workflow that has begun it, which the body may have passed to a step."""
 
 
+def _as_int_if_whole(text: str) -> float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
+_decode_whole_floats_as_ints: Final = msgspec.json.Decoder(float_hook=_as_int_if_whole).decode
+
+
 class Signal(_Event):
     """A message for the body. Of several with the same ``name`` and ``id``, a journal has only the first."""
 
@@ -123,10 +131,10 @@ class Signal(_Event):
         return self.id and f"{len(self.name)}:{self.name}{self.id}"
 
     def digest(self) -> str:
-        """Return a hash of the value, whatever its formatting."""
+        """Return a hash of the value, whatever its formatting. 1.0 equals 1."""
         text = bytes(self.value)
         with suppress(msgspec.MsgspecError, RecursionError):  # the receive drops such a value
-            text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
+            text = msgspec.json.encode(_decode_whole_floats_as_ints(text), order="sorted")
         return blake2b(text, digest_size=6).hexdigest()
 
 

@@ -2,30 +2,38 @@
 
 A fork at step N begins with a copy of the journal:
 
-    head    the entries up to the one that records step N - 1. That one has ``JournalEntry.fork``: the *fork point* is where
-            the body has asked for the last of its commands
+    head    the entries up to the one that records step N - 1, or the last answer to an update before step N. That one
+            has ``JournalEntry.fork``: the *fork point* is where the body has made the last of its commands and answers
     tail    the events from there to step N, or to a cancellation; then the late results of the steps before N,
             and the later signals that the original has not read
     redo    the steps before N that are still open begin again, with the idempotency keys that they had
 
-The tail has only events. The code that handles them has new random values and today's patches.
+The tail has only events. The code that handles them has new random values and today's patches. So an answer is in
+the head, or the fork does not keep it. "Dropped" is an answer too: if its sender may have it, a ``Duplicate`` takes the
+place of the signal.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
 from raftq.wire.command_line import command_line
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Event, JournalEntry, Row
-from raftq.wire.journal.signals import SignalLog
+from raftq.wire.journal.signals import ReceivedSignal, SignalLog, may_be_awaited
 
 MAX_PREDECESSORS: Final = 100
 # Each search for an obstacle reads the whole journal, and going back before one can reveal another.
 _MAX_SEARCHES: Final = 10
+_MAX_NAMED: Final = 10  # answers in one sentence
 _FAILURES: Final = (wire.Failed, wire.Stopped)
+
+Standing: TypeAlias = Literal["ended", "requeueable", "incompatible"]
+"""The state of a fork's original. If it has ended or cannot be requeued, its unread signals are dropped. If it does not
+match the code, the fork's head ends with the step before, because that code could not replay any more."""
 
 
 def fork_command(id_: str, step: int = 0) -> str:
@@ -36,6 +44,12 @@ def fork_command(id_: str, step: int = 0) -> str:
 def fork_advice(id_: str, why: str, original: str = "", step: int = 0) -> str:
     """Return the line that refuses a requeue. It names the fork of the workflow ``original``, or else of ``id_``."""
     return f"{id_} cannot be requeued: {why}. Instead, run: {fork_command(original or id_, step)}"
+
+
+def advised_step(error: str) -> int:
+    """Return the step of the fork that a workflow's error ends with, or 0. Its worker has read the journal for that."""
+    found = re.search(r" --step ([0-9]{1,9})$", error)
+    return int(found[1]) if found else 0
 
 
 class Obstacle(NamedTuple):
@@ -74,11 +88,29 @@ def _is_fork(event: Event) -> bool:
     return isinstance(event, wire.Redo) and bool(event.predecessors)
 
 
-def _cut(entries: Sequence[JournalEntry], step: int) -> _Cut:
-    rows, count, begin = rows_of(entries), 0, 0
-    head = [JournalEntry(entries[0].time)]
-    while count < step - 1:
-        count, begin = count + len(entries[begin].commands), begin + 1
+def answered_in(entry: JournalEntry) -> list[str]:
+    """Return the numbers of the updates that an entry replies to or rejects."""
+    return [number for number, it in entry.replies.items() if it.state != "unanswered"]
+
+
+def _head_length(entries: Sequence[JournalEntry], step: int, *, keeps_answers: bool) -> int:
+    rows, count, length = rows_of(entries), 0, 0
+    for index, entry in enumerate(entries):
+        is_needed = count < step - 1
+        if not is_needed and (
+            count >= step
+            or not keeps_answers
+            or any(_is_interruption(it, rows) for it in entry.events)
+        ):
+            break
+        count += len(entry.commands)
+        length = index + 1 if is_needed or answered_in(entry) else length
+    return length
+
+
+def _cut(entries: Sequence[JournalEntry], step: int, *, keeps_answers: bool = False) -> _Cut:
+    rows, begin = rows_of(entries), _head_length(entries, step, keeps_answers=keeps_answers)
+    head, count = [JournalEntry(entries[0].time)], len(rows_of(entries[:begin]))
     if begin:
         last = entries[begin - 1]
         kept = last.commands[: len(last.commands) - (count - step + 1)]
@@ -171,10 +203,11 @@ def default_step(entries: Sequence[JournalEntry]) -> int:
             count, failed, last_failure = count + len(entry.commands), 0, 0
         elif entry.outcome == "failed":  # a cancellation may come before the failure is recorded
             failed, last_failure = failed or last_failure, 0
-    return _last_without_obstacle(entries, min(step, failed or step))
+    return last_without_obstacle(entries, min(step, failed or step))
 
 
-def _last_without_obstacle(entries: Sequence[JournalEntry], step: int) -> int:
+def last_without_obstacle(entries: Sequence[JournalEntry], step: int) -> int:
+    """Return the last step up to ``step`` at which a workflow can be forked, or 0 as in :func:`default_step`."""
     for _ in range(_MAX_SEARCHES):
         if (found := obstacle(entries, step)) is None:
             return step
@@ -202,21 +235,86 @@ def repeated_success(entries: Sequence[JournalEntry], step: int) -> int:
     return 0
 
 
+def lost_answers(entries: Sequence[JournalEntry], step: int, standing: Standing = "ended") -> str:
+    """Return a list of the signals whose senders have an answer that a fork at ``step`` may contradict, or ""."""
+    head = _kept(entries, step, standing).head
+    answered = {number for entry in head for number in answered_in(entry)}
+    read = {number for entry in head for number, has_type in entry.read.items() if has_type}
+    lost = [
+        f"{it.name[:200]} (id {it.id[:200]!r})" if it.id else it.name[:200]
+        for number, it in SignalLog(entries).by_number.items()
+        if (it.state in ("replied", "rejected") and number not in answered)
+        # It went to a receive that the original has never waited for, but the fork may.
+        or (it.state == "unread" and number in read and may_be_awaited(it))
+    ]
+    more = f" and {len(lost) - _MAX_NAMED} more" if len(lost) > _MAX_NAMED else ""
+    return ", ".join(lost[:_MAX_NAMED]) + more
+
+
+def objection(entries: Sequence[JournalEntry], step: int) -> str:
+    """Return why a fork at ``step`` must name that step, or "". It may repeat an effect, or take one back."""
+    reasons = []
+    if number := repeated_success(entries, step):
+        reasons.append(
+            f"repeat step {number} under a new idempotency key, and its work was not compensated"
+        )
+    if answers := lost_answers(entries, step):
+        reasons.append(f"contradict the answers to {answers}, which their senders may have")
+    return " ".join(f"A fork may {reason}." for reason in reasons)
+
+
+def _kept(entries: Sequence[JournalEntry], step: int, standing: Standing) -> _Cut:
+    if not _has_started(entries):
+        return _Cut([], [], 0, is_early=False)
+    return _cut(entries, step, keeps_answers=standing != "incompatible")
+
+
 def later_signals(
-    entries: Sequence[JournalEntry], step: int
-) -> tuple[list[wire.Signal], list[str]]:
-    """Of the signals after the fork point, return the unread ones, and the names of those that must be sent again.
+    entries: Sequence[JournalEntry], step: int, standing: Standing
+) -> tuple[list[ReceivedSignal], list[str]]:
+    """Of the signals after the fork point, return those that it gets, and the names of those that must be sent again.
 
     If one was read, no other with its name is kept: the second half of a double click would approve the fork's new work.
     Nor is any from a full journal, which they might fill again.
     """
-    cut = _cut(entries, step) if _has_started(entries) else _Cut([], [], 0, is_early=False)
+    cut = _kept(entries, step, standing)
     kept = len(SignalLog([*cut.head, *cut.tail]).signals)
     later = SignalLog(entries).signals[kept:]
     is_full = any(isinstance(event, wire.Full) for event in _events_of(entries))
     lost = {it.name for it in later if is_full or it.state not in ("unread", "dropped")}
     unread = [it for it in later if it.state == "unread" and it.name not in lost]
-    return [wire.Signal(it.name, it.value, it.id, it.sender, it.by) for it in unread], sorted(lost)
+    return [it for it in unread if not _stays_dropped(it, standing)], sorted(lost)
+
+
+def _stays_dropped(signal: ReceivedSignal, standing: Standing) -> bool:
+    is_dropped = signal.state == "dropped" or (signal.state == "unread" and standing == "ended")
+    return is_dropped and may_be_awaited(signal)
+
+
+def _without_dropped(
+    cut: _Cut, entries: Sequence[JournalEntry], standing: Standing
+) -> list[JournalEntry]:
+    """Return the head and the tail without the signals that the original has dropped, unless the head has read them."""
+    signals = SignalLog(entries).by_number
+    dropped = {number for number, it in signals.items() if _stays_dropped(it, standing)}
+    dropped -= {number for entry in cut.head for number in entry.read}
+    counts = Counter[str]()
+
+    def kept(event: Event) -> Event:
+        if not isinstance(event, wire.Signal):
+            return event
+        counts[event.name] += 1
+        return wire.Duplicate() if f"{counts[event.name]} {event.name}" in dropped else event
+
+    return [replace(it, events=list(map(kept, it.events))) for it in (*cut.head, *cut.tail)]
+
+
+def with_inbox(
+    entries: Sequence[JournalEntry], signals: Sequence[wire.Signal], time: int
+) -> list[JournalEntry]:
+    """Return a journal with an entry for each of the signals in its inbox that is no duplicate."""
+    log = SignalLog(entries)
+    return [*entries, *[JournalEntry(time, [it]) for it in signals if log.add_signal(it, time)]]
 
 
 def _has_started(entries: Sequence[JournalEntry]) -> bool:
@@ -270,7 +368,7 @@ def deadline_of(entries: Sequence[JournalEntry]) -> int | None:
     return min(times, default=None)
 
 
-def copy_of(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
+def _copy_of(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
     """Return the journal of the workflow ``id_`` for another task, whose replay must see the same ``flow.id``."""
 
     def named(event: Event) -> Event:
@@ -279,21 +377,38 @@ def copy_of(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
     return [replace(entry, events=list(map(named, entry.events))) for entry in entries]
 
 
+def resumed_journal(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
+    """Return the journal of the child that continues the failed child ``id_``."""
+    return _without_dropped(_Cut(_copy_of(entries, id_), [], 0, is_early=False), entries, "ended")
+
+
+class ForkOf(NamedTuple):
+    """The id of a fork's original, the first step that runs again, and the state of the original."""
+
+    id: str
+    step: int
+    standing: Standing = "ended"
+
+
 def forked_journal(
-    entries: Sequence[JournalEntry], id_: str, step: int, seed: str, fork_id: str
+    entries: Sequence[JournalEntry], origin: ForkOf, seed: str, fork_id: str
 ) -> list[JournalEntry]:
-    """Return the journal of ``fork_id``, a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
-    unread, _ = later_signals(entries, step)
-    if not _has_started(entries):
-        return [JournalEntry(entries[-1].time, [signal]) for signal in unread]
-    cut = _cut(copy_of(entries, id_), step)
+    """Return the journal of the fork ``fork_id``, at a step that has no :func:`obstacle`."""
+    id_, step, standing = origin
+    unread = [
+        wire.Signal(it.name, it.value, it.id, it.sender, it.by)
+        for it in later_signals(entries, step, standing)[0]
+    ]
+    if not _has_started(entries):  # a restart may have carried answers
+        carried = [it for it in _events_of(entries) if isinstance(it, wire.Seen | wire.Asked)]
+        return [JournalEntry(entries[-1].time, [event]) for event in (*unread, *carried)]
+    cut = _kept(_copy_of(entries, id_), step, standing)
+    cut.head[-1] = replace(cut.head[-1], fork=seed, fork_id=fork_id)
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
     redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
     return [
-        *cut.head[:-1],
-        replace(cut.head[-1], fork=seed, fork_id=fork_id),
-        *cut.tail,
+        *_without_dropped(cut, entries, standing),
         *[JournalEntry(cut.time, [signal]) for signal in unread],
         JournalEntry(cut.time, [redo]),
     ]

@@ -18,9 +18,12 @@ SignalState: TypeAlias = Literal[
     "consumed", "unread", "dropped", "pending", "replied", "rejected", "unanswered"
 ]
 
+UNAWAITED: Final = "unawaited-"
+"""Begins the id that a client generates for a signal which is sent with neither an id nor a wait."""
+
 _ENDED: Final = "the workflow has ended without reading it"
 _FAILED: Final = "the workflow has failed without reading it"
-_AWAITS_REQUEUE: Final = "the workflow has failed, and can read it only after a requeue"
+_AWAITS_REQUEUE: Final = "the workflow has failed, and can read it only after a requeue or a fork"
 _WRONG_TYPE: Final = "its value does not have the expected type"
 _HELD: Final = "it went to a receive that the workflow has not waited for"
 _BEFORE_RESTART: Final = "the workflow has discarded it, and has restarted since"
@@ -55,6 +58,11 @@ class ReceivedSignal(Struct, kw_only=True):
     reply: Any = None
 
 
+def may_be_awaited(signal: ReceivedSignal) -> bool:
+    """Return whether the sender of a signal can have been told its state. Waiting for that needs its id."""
+    return bool(signal.id) and not signal.id.startswith(UNAWAITED)
+
+
 def event_of(record: LogRecord) -> Signal:
     """Return the event for a signal in an inbox."""
     value = record.value or Raw(b"null")
@@ -85,7 +93,8 @@ class SignalLog:
         """By identity, those of the values which ``only`` have in the journal, or had before the last restart."""
         self.carried_ids = 0
         """How many identities the last restart has kept."""
-        self._by_number: dict[str, ReceivedSignal] = {}
+        self.by_number: dict[str, ReceivedSignal] = {}
+        """The same as ``signals``, by the numbers that ``JournalEntry.read`` uses."""
         self._earlier: set[str] = set()  # the identities from before the last restart
         self._updates: set[str] = set()  # by number
         self._counts = Counter[str]()
@@ -103,18 +112,18 @@ class SignalLog:
 
     def _apply_metadata(self, entry: JournalEntry) -> None:
         for number, has_type in entry.read.items():
-            if number not in self._by_number:
+            if number not in self.by_number:
                 continue
             if has_type == "update":
                 self._updates.add(number)
             if not has_type:
                 self._mark(number, "dropped", entry.dropped.get(number, _WRONG_TYPE))
-            elif self._by_number[number].reason != _HELD:
+            elif self.by_number[number].reason != _HELD:
                 self._mark(number, "consumed")
         for number, is_held in entry.held.items():
             self._mark(number, "unread" if is_held else "consumed", _HELD if is_held else "")
         for number, reply in entry.replies.items():
-            signal = self._by_number.get(number)
+            signal = self.by_number.get(number)
             if signal and (reply.state != "unanswered" or signal.state == "pending"):
                 _answer(signal, reply)
 
@@ -137,28 +146,29 @@ class SignalLog:
 
     def _mark(self, number: str, state: SignalState, reason: str = "") -> None:
         """After a requeue, an entry repeats earlier metadata, which must not take an answer back."""
-        signal = self._by_number.get(number)
+        signal = self.by_number.get(number)
         if signal and signal.state not in ("replied", "rejected"):
             is_pending = state == "consumed" and number in self._updates
             signal.state, signal.reason = "pending" if is_pending else state, reason
 
-    def add_signal(self, event: Signal, at: int) -> None:
-        """Add an unread signal, unless it is a duplicate."""
+    def add_signal(self, event: Signal, at: int) -> bool:
+        """Add an unread signal and return True, unless it is a duplicate."""
         identity, only = event.identity(), self._only
         is_duplicate = identity in self.by_identity or identity in self._earlier
         if is_duplicate or (only and event.name not in self._names):
-            return
+            return False
         self._counts[event.name] += 1
         if only:
             if identity not in only:
-                return
+                return False
             # A ``Raw`` would keep the text of its whole entry.
             self.digests[identity], event = event.digest(), replace(event, value=Raw())
         signal = received(event, at)
         self.signals.append(signal)
-        self._by_number[f"{self._counts[event.name]} {event.name}"] = signal
+        self.by_number[f"{self._counts[event.name]} {event.name}"] = signal
         if identity:
             self.by_identity[identity] = signal
+        return True
 
 
 def _answer(signal: ReceivedSignal, reply: UpdateReply) -> None:

@@ -47,7 +47,7 @@ export function workflowActions(workflow, task) {
     : !workflow.parent && (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
   if (task.queue === workflow.workflow) {
     const retry = workflow.state === 'retrying' && button('retry', 'Retry now', { key: 'r', kind: 'primary', requires })
-    return [retry, signalButtons(workflow, retry ? '' : 'primary'), cancel]
+    return [retry, signalButtons(workflow, retry ? '' : 'primary'), workflow.waits?.problem?.code === 'code_changed' && again, cancel]
   }
   if (workflow.state !== 'failed' || task.cancelled) {
     return [again, button('delete', 'Delete', { kind: 'danger', requires: `delete:${task.queue}` })]

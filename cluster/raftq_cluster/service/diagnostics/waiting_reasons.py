@@ -12,7 +12,6 @@ A queue is *unserved* if all of this is true:
 4. None of its workers is busy with a task of another queue.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
@@ -21,7 +20,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
 from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
-from raftq.wire.journal.forks import fork_command
+from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.field_types import WORKFLOW, is_started, is_suspended, reason_code_of
@@ -29,7 +28,7 @@ from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.workflow_problems import CODE_MISMATCH_ADVICE
+from raftq_cluster.service.diagnostics.workflow_problems import code_mismatch_advice
 from raftq_cluster.service.protocol.responses import task_document
 from raftq_cluster.service.workers import host_of
 from raftq_cluster.service.workflows.rules import waits_of
@@ -116,8 +115,7 @@ def _retry_command(task: TaskRow) -> str:
     """Return the command that runs a dead-lettered task again."""
     if reason_code_of(task.optional) != "needs_fork":
         return command_line("raftq requeue", task.id)
-    step = re.search(r" --step ([0-9]{1,9})$", task.err)  # its worker has read the journal
-    return fork_command(task.id, int(step[1]) if step else 0)
+    return fork_command(task.id, advised_step(task.err))
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
@@ -132,7 +130,11 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
     if _needs_other_code(task):
         text = f"it {OTHER_CODE_SUFFIX}; the next attempt is in {due_in}"
         is_workflow = task.kind == WORKFLOW
-        do = CODE_MISMATCH_ADVICE if is_workflow else "deploy code that accepts its arguments"
+        do = (
+            code_mismatch_advice(task.id, task.err)
+            if is_workflow
+            else "deploy code that accepts its arguments"
+        )
         return Reason(code="other_code", text=text, do=do, until=task.at)
     why = f" ({_ISOLATION})" if task.expired_leases >= SUSPECT_EXPIRED_LEASES else ""
     return Reason(code="delayed", text=f"it is due in {due_in}{why}", until=task.at)

@@ -18,6 +18,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import StuckReason
+from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import work_queue_of
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
@@ -32,10 +33,17 @@ from raftq_cluster.service.workflows.rules import waits_of
 STUCK_MS: Final = 20_000  # during a rolling deploy, a worker with matching code turns up sooner
 MAX_ERRORS: Final = 1_000  # distinct errors examined, the most frequent first
 MAX_QUEUES: Final = 100  # queues examined, for each kind of error
-CODE_MISMATCH_ADVICE: Final = (
-    "roll back the workers, or deploy code that matches (guard a new step with flow.patched); "
-    "to give one up without compensation: raftq rm --force ID"
-)
+
+
+def code_mismatch_advice(id_: str, error: str) -> str:
+    """Return what to do about a workflow with this error, which does not match the code."""
+    step = advised_step(error)
+    fork = f"to run it with the deployed code from step {step} on: {fork_command(id_, step)}; "
+    return (
+        "deploy code that has both paths, with the change behind flow.patched. That continues the workflows of both"
+        " releases, whereas a rollback strands those that have taken the new path; "
+        f"{fork if step else ''}to give it up without compensation: {command_line('raftq rm --force', id_)}"
+    )
 
 
 class _JobHeader(Struct):
@@ -52,6 +60,7 @@ class _Stuck(NamedTuple):
     reason: StuckReason
     failure: Failure
     is_workflow: bool
+    task: TaskRow  # the newest
 
 
 async def workflow_problems(
@@ -108,7 +117,7 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
             reason = StuckReason("code_changed", task.err.rpartition("; ")[0], since)
         if reason is not None:
             reason.since = max(0, min(reason.since, row.first))  # a client has written it
-            found.append(_Stuck(reason, row, task.id in reasons))
+            found.append(_Stuck(reason, row, task.id in reasons, task))
     return found
 
 
@@ -154,7 +163,7 @@ def _stuck_problems(
             problem.what = f"{'Workflows' if is_workflow else 'Jobs'} of {queue} do not match the deployed code"
             problem.why = f"{why}. They are dead-lettered after an hour."
             problem.do = (
-                CODE_MISMATCH_ADVICE
+                code_mismatch_advice(stuck[0].task.id, stuck[0].task.err)
                 if is_workflow
                 else "deploy code that accepts their arguments, or cancel them: raftq cancel ID"
             )

@@ -23,6 +23,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
 from raftq.wire.job_header import HEADER, ZONES
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_JOURNAL_BYTES, Waits, valid_entries
+from raftq.wire.journal.forks import ForkOf
 from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq_cluster.core import permissions
@@ -39,13 +40,13 @@ from raftq_cluster.service.protocol.task_logs import check_payload
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows import listing
 from raftq_cluster.service.workflows.rules import (
-    ForkOf,
     Logs,
     for_format,
-    fork_journal,
     fork_of,
     fork_parts,
     fork_refusal,
+    plan_fork,
+    standing_of,
     succession,
     successor_of,
     waits_of,
@@ -338,14 +339,13 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
     if refusal := fork_refusal(old):
         raise Refusal("invalid", refusal)
     now_ms = (await store.ask("time", wire.TimeRequest())).now
-    step, journal = await store.interpret(
-        old.id, partial(fork_journal, old, request.step, id_, now_ms)
-    )
+    origin = ForkOf(old.id, request.step, standing_of(old))
+    plan = await store.interpret(old.id, partial(plan_fork, old, origin, id_, now_ms))
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
-    modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits, now_ms)
+    modification = succession(old, plan, id_, store.client.limits, now_ms)
     modification.dry_run = request.dry_run
     await store.write(old, modification)
     return id_
@@ -388,11 +388,9 @@ async def _complete(store: Store, id_: str) -> None:
         or successor_of(old) != id_
     ):
         raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
-    _, journal = await store.interpret(
-        old.id, partial(fork_journal, old, origin.step, id_, task.created)
-    )
+    plan = await store.interpret(old.id, partial(plan_fork, old, origin, id_, task.created))
     copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
-    for modification in fork_parts(task, journal, copied, store.client.limits):
+    for modification in fork_parts(task, plan.journal, copied, store.client.limits):
         await store.write(task, modification)
 
 

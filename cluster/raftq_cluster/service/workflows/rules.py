@@ -25,6 +25,7 @@ from raftq.wire.journal.entries import (
     readable,
     run_of,
 )
+from raftq.wire.journal.forks import ForkOf, Standing
 from raftq.wire.names import done_queue, is_done_queue, work_queue_of
 from raftq.wire.task_logs import LogPage
 from raftq.wire.workflows import WorkflowReport
@@ -107,13 +108,6 @@ class Logs(NamedTuple):
     inbox: LogPage | None
 
 
-class ForkOf(NamedTuple):
-    """The id of a fork's original, and the first step that runs again."""
-
-    id: str
-    step: int
-
-
 def fork_of(task: wire.Task) -> ForkOf | None:
     """Return what a fork is made from, until its journal is complete."""
     return _decoded(_known_header(task).fork_of, ForkOf)
@@ -133,14 +127,23 @@ def fork_refusal(task: wire.Task) -> str:
         instead = command_line("raftq fork", task.parent)
         return f"{task.id} is a child. Fork its workflow instead, once that has ended: {instead}"
     if task.queue == work_queue_of(task.queue):
-        advice = "cancel it first"
-        if task.reason_code == "incompatible":  # a cancellation would wait for that code too
-            remove = command_line("raftq rm --force", task.id)
-            advice = f"roll back to compatible code, or abandon it without compensation: {remove}"
-        return f"the workflow {task.id} has not ended: {advice}"
+        if task.reason_code != "incompatible":
+            return (
+                f"the workflow {task.id} has not ended: cancel it first. If it does not match the deployed code,"
+                f" let a worker find that out, and then fork it: {command_line('raftq release', task.id)}"
+            )
+        if task.state == "running":  # whose code may match
+            return f"a worker holds the workflow {task.id}: try again"
     if task.after_needs:  # the links are gone, so its fork would not wait for them
         return f"{task.id} has ended before its dependencies succeeded: enqueue it again"
     return ""
+
+
+def standing_of(task: wire.Task) -> Standing:
+    """Return the state of a workflow that can be forked, as far as it decides what the fork keeps."""
+    if requeue_refusal(task):
+        return "ended"
+    return "incompatible" if task.reason_code == "incompatible" else "requeueable"
 
 
 def fork_step(old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms: int) -> int:
@@ -149,7 +152,7 @@ def fork_step(old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms
     if not requeue_refusal(old):
         _refuse_to_bypass_requeue(old, entries, step)
     if not (step or is_finished) and (default := forks.default_step(entries)):
-        _refuse_repetition(old, entries, default, now_ms)
+        _refuse_objection(old, entries, default, now_ms)
         return default
     count = len(forks.rows_of(entries))
     if not 0 < step <= max(1, count + (not is_finished)):
@@ -166,16 +169,19 @@ def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[JournalEntry], s
     if undone := forks.unfinished_undo(entries):  # nothing else would retry it
         detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
         raise Refusal("invalid", detail)
-    if not step and is_interrupted(entries):
-        detail = f"{old.id} was interrupted, and has not failed. Name a step, or fix the cause and run: {requeue}"
+    is_live = old.queue == work_queue_of(old.queue)
+    if not step and (is_live or is_interrupted(entries)):
+        then = "" if is_live else f" and run: {requeue}"
+        named = forks.advised_step(old.err)
+        fork = f". To fork anyway: {forks.fork_command(old.id, named)}" if named else ""
+        detail = f"{old.id} was interrupted, and has not failed. Name a step, or fix the cause{then}{fork}"
         raise Refusal("invalid", detail, field="step")
 
 
-def _refuse_repetition(
+def _refuse_objection(
     old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms: int
 ) -> None:
-    if number := forks.repeated_success(entries, step):
-        detail = f"a fork may repeat step {number} under a new idempotency key, and its work was not compensated."
+    if detail := forks.objection(entries, step):
         if not (requeue_refusal(old) or would_time_out(entries, now_ms)):
             detail += f" To retry only what has failed: {command_line('raftq requeue', old.id)}."
         detail += f" To fork anyway: {forks.fork_command(old.id, step)}"
@@ -196,40 +202,44 @@ def is_interrupted(entries: Sequence[JournalEntry]) -> bool:
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
 
-def fork_journal(
-    old: wire.Task, step: int, id_: str, now_ms: int, logs: Logs
-) -> tuple[int, list[bytes]]:
-    """Return the :func:`fork_step` and the encoded journal of the fork ``id_``. Raises ``invalid``."""
+class Fork(NamedTuple):
+    """What a fork is made from, its encoded journal, and the end of the inbox that this covers."""
+
+    origin: ForkOf
+    journal: list[bytes]
+    seen: int
+
+
+def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs) -> Fork:
+    """Return the fork ``id_``, at the :func:`fork_step` for ``origin``. Raises ``invalid``."""
     if logs.inbox is None:  # its end may have compensations
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
-    step = fork_step(old, logs.entries, step, now_ms)
-    messages = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
+    origin = origin._replace(step=fork_step(old, logs.entries, origin.step, now_ms))
+    unread = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
     time = logs.entries[-1].time if logs.entries else old.created
-    entries = [*logs.entries, *[JournalEntry(time, [signal]) for signal in messages]]
+    entries = forks.with_inbox(logs.entries, unread, time)
     # The seed comes from the fork's only original, because its own id can recur.
     seed = run_of(old.id, old.created, 0) + "f"
-    return step, list(map(json.encode, forks.forked_journal(entries, old.id, step, seed, id_)))
+    journal = forks.forked_journal(entries, origin, seed, id_)
+    return Fork(origin, list(map(json.encode, journal)), logs.inbox.end)
 
 
 def succession(
-    old: wire.Task,
-    origin: ForkOf,
-    id_: str,
-    journal: Sequence[bytes],
-    limits: Limits,
-    now_ms: int,
+    old: wire.Task, fork: Fork, id_: str, limits: Limits, now_ms: int
 ) -> wire.ModifyRequest:
     """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` with its key.
 
     It requires the version of ``old``, so of all forks and requeues of that version only one happens. If it cannot take
-    the whole ``journal``, the fork is incomplete: see :func:`fork_parts`.
+    the whole journal, the fork is incomplete: see :func:`fork_parts`.
     """
     header, function = header_of(old), work_queue_of(old.queue)
+    origin, journal, seen = fork
     retire = wire.Change(
         id=old.id,
         version=old.version,
         queue=done_queue(function),
         value=_with_header(old, header | {SUCCESSOR: id_}),
+        seen=seen,
         force=True,
     )
     appends = _appends(id_, journal, 0, limits)

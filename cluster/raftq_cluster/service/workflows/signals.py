@@ -19,6 +19,7 @@ from raftq.wire import workflows as api
 from raftq.wire.documents import Task, TaskRequest
 from raftq.wire.formats import Format, value_from_json
 from raftq.wire.journal.entries import MAX_CARRIED_IDS, Signal, decode_entry, readable
+from raftq.wire.journal.forks import MAX_PREDECESSORS
 from raftq.wire.journal.signals import SignalLog, received, settle
 from raftq.wire.names import work_queue_of
 from raftq.wire.task_logs import LogPage, LogsReply, LogsRequest
@@ -28,7 +29,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows.actions import MAX_READ_BYTES, Call, Store, size_of
-from raftq_cluster.service.workflows.rules import requeue_refusal
+from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, successor_of
 
 _MIN_WAIT_S: Final = 0.01  # a shorter wait only looks at the journal once
 _POLL_MS: Final = 20_000
@@ -36,6 +37,7 @@ _DELETED: Final = "the workflow was deleted"
 _UNREADABLE: Final = "the workflow's journal cannot be read"
 _FORGOTTEN: Final = "the workflow has restarted, and no longer remembers the signal"
 _OTHER_VALUE: Final = "an earlier signal with this name and id had another value"
+_INCOMPLETE: Final = "the workflow was forked, and the journal of its fork is incomplete"
 _OTHER_SENDER: Final = "another token has sent it, so its reply needs the permission read"
 _MAY_BE_IN_INBOX: Final = (
     "the workflow has failed, and an earlier copy of the signal may be in its inbox"
@@ -48,6 +50,7 @@ class _Delivery(NamedTuple):
     reply: Raw | None = None
     sender: str = ""  # of the first copy
     queue: str = ""  # of the workflow
+    successor: str = ""  # the fork that may have a signal which this workflow has dropped
 
 
 async def send_and_wait(
@@ -61,6 +64,13 @@ async def send_and_wait(
     try:
         async with client.while_authorized():
             index, delivery = await _wait(call, client, _Sender(request, posted), deadline_s)
+            for _ in range(MAX_PREDECESSORS):
+                if not delivery.successor:
+                    break
+                elsewhere = replace(
+                    posted, id=delivery.successor, accepted=False, reason=delivery.reason
+                )
+                index, delivery = await _wait(call, client, _Sender(request, elsewhere), deadline_s)
             state, reason, reply, *_ = await _as_permitted(client, delivery)
             if reply is not None:
                 posted.reply = await compute(
@@ -71,7 +81,7 @@ async def send_and_wait(
         raise Refusal("outcome_unknown", detail) from refusal
     return index, replace(
         posted,
-        accepted=state != "dropped",
+        accepted=state not in ("dropped", "conflict"),
         reason=reason or UNSET,
         state=state,
         signal_id=signal_id,
@@ -104,17 +114,26 @@ class _Sender:
             if isinstance(outcome, Exception) or outcome.state not in ("unread", "pending"):
                 self.settled.set_result(None)
 
-    def unknown(self, reason: str) -> _Delivery:
-        if self.posted.accepted:
-            return _Delivery("unknown", reason)
-        return _Delivery("dropped", self.posted.reason or "")
-
     def delivery_in(
         self, task: Task, log: SignalLog, inbox: LogPage, *, can_requeue: bool
     ) -> _Delivery:
         """Return what a whole journal, and the inbox after it, say about the signal."""
-        if log.digests.get(self._identity, "") not in ("", self._digest):
-            return _Delivery("dropped", _OTHER_VALUE)
+        if fork_of(task) is not None and not self.posted.accepted:
+            return _Delivery("unknown", _INCOMPLETE)
+        first = self._first_copy_in(task, log, inbox, can_requeue=can_requeue)
+        is_other = log.digests.get(self._identity, "") not in ("", self._digest)
+        if first.state == "dropped":
+            reason = f"{_OTHER_VALUE}, and was dropped too" if is_other else first.reason
+            return _Delivery("dropped", reason, successor=successor_of(task))
+        if is_other:
+            is_unread = first.state in ("unread", "stalled")
+            how = "is still unread" if is_unread else "the workflow has received"
+            return _Delivery("conflict", f"{_OTHER_VALUE}, which {how} (state: {first.state})")
+        return first
+
+    def _first_copy_in(
+        self, task: Task, log: SignalLog, inbox: LogPage, *, can_requeue: bool
+    ) -> _Delivery:
         self._inbox_end = inbox.end if self._inbox_end is None else self._inbox_end
         found, has_left_inbox = log.by_identity.get(self._identity), inbox.start >= self._inbox_end
         if found is None and not self.posted.accepted:
@@ -178,7 +197,7 @@ class _Watch:
                 is_forged = isinstance(error, MsgspecError | RecursionError | OverflowError)
                 reason = _DELETED if is_deleted else _UNREADABLE
                 for sender in senders:
-                    sender.tell(sender.unknown(reason) if is_deleted or is_forged else error)
+                    sender.tell(_Delivery("unknown", reason) if is_deleted or is_forged else error)
 
     async def _follow(self, senders: list[_Sender]) -> None:
         """Tell these senders the state after each change, until all have a final one or there are new senders."""

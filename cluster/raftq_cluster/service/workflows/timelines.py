@@ -24,12 +24,12 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int) -> None:
     log, inbox = signals.SignalLog(logs.entries), logs.inbox
     workflow.truncated = inbox is None or not timeline.has_all_waits
     if inbox is not None:
-        if not workflow.parent:
-            _add_repairs(workflow, logs.entries, timeline.steps, now_ms)
         for record in inbox.records:
             if record.type == "signal":
                 log.add_signal(signals.event_of(record), record.at)
         signals.settle(log.signals, workflow.state, can_requeue=not workflow.requeue_refusal)
+        if not workflow.parent:
+            _add_repairs(workflow, logs.entries, timeline.steps, now_ms)
         workflow.truncated |= len(inbox.records) < inbox.end - inbox.start
 
     budget, retries_left = _Budget(workflow), MAX_ROWS
@@ -79,7 +79,7 @@ def _add_repairs(
             workflow.requeue_refusal = forks.fork_advice(workflow.id, "its timeout has passed")
         if workflow.requeue_refusal or not is_interrupted(entries):
             workflow.fork_step = forks.default_step(entries)
-        if workflow.fork_step and forks.repeated_success(entries, workflow.fork_step):
+        if workflow.fork_step and forks.objection(entries, workflow.fork_step):
             workflow.fork_needs_step = True
             workflow.requeue_refusal = workflow.requeue_refusal.replace(
                 forks.fork_command(workflow.id), forks.fork_command(workflow.id, workflow.fork_step)
