@@ -125,7 +125,7 @@ class Node:
             history = self._make_history(backend)
             service = Service(backend, _limits(self._settings), history=history)
             if self._settings.backend == "raft":  # in a container, only this folder is writable
-                service.temporary_folder = Path(self._settings.data_dir)
+                service.shared.temporary_folder = Path(self._settings.data_dir)
             if self._inbox is not None and self._tokens is not None:
                 # The backend takes SQL inserts as soon as it starts, before the ports are open.
                 service.enable_quotas(self._tokens.caps)

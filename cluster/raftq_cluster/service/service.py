@@ -80,6 +80,43 @@ _log: Final = logging.getLogger(__name__)
 _Answer = TypeVar("_Answer")
 
 
+class ServiceState:
+    """All that a service stores. With shards, a node's ``Service`` and its ``ShardedService`` share one.
+
+    ``submit`` is that of the ``Service``, because the claims that wait here are for this node's own shard.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        limits: Limits,
+        new_id: Callable[[], str],
+        history: History,
+        submit: Callable[[Sequence[Operation], Sink], None],
+    ) -> None:
+        self.backend: Final = backend
+        self.limits = limits
+        self.new_id: Final = new_id
+        self.history: Final = history
+        self.quotas: Final = Quotas(limits)
+        self.storage: Final = StorageQuotas(backend, limits.max_stored_bytes)
+        self.waiters: Final = Waiters(backend, submit, self.quotas.waiters)
+        self.feed: Final = EventFeed(self.quotas.readers, history)
+        self.collector: Final = Collector(backend)
+        # See ``Service.cluster``.
+        self.warning_sources: Final[list[Callable[[], Iterable[str]]]] = [
+            self.storage.warnings,
+            self.waiters.workers.warnings,
+            partial(warnings_of, self.collector.failure),
+        ]
+        self.temporary_folder: Path | None = None  # for large files; None means the system's
+        self.is_stopping = False
+        self.next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
+        self.last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
+        self.http = ""  # the address of this node's HTTP server
+        self.text = ""  # the address of its server for the text protocol
+
+
 class Service:
     """One node's service on top of one backend.
 
@@ -100,34 +137,32 @@ class Service:
         ids: Callable[[], str] | None = None,
         history: History | None = None,
     ) -> None:
-        self.limits = limits or Limits()
-        self.new_id: Callable[[], str] = ids or id_source()
-        self._backend = backend
-        self.find_task: Final = backend.find_task
-        self.prefixes: Final = backend.prefixes
-        self.quotas: Final = Quotas(self.limits)
-        self.storage: Final = StorageQuotas(backend, self.limits.max_stored_bytes)
-        self._waiters = Waiters(backend, self.submit, self.quotas.waiters)
-        self._history = history or History(backend)
-        self._feed = EventFeed(self.quotas.readers, self._history)
-        self.collector: Final = Collector(backend)
-        # See ``self.cluster()``.
-        self.warning_sources: list[Callable[[], Iterable[str]]] = [
-            self.storage.warnings,
-            self._waiters.workers.warnings,
-            partial(warnings_of, self.collector.failure),
-        ]
-        self.temporary_folder: Path | None = None  # for large files; None means the system's
-        self._stopping = False
-        self._next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
-        self._last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
-        self._http = ""  # the address of this node's HTTP server
-        self._text = ""  # the address of its server for the text protocol
+        history = history or History(backend)
+        self._use(
+            ServiceState(backend, limits or Limits(), ids or id_source(), history, self.submit)
+        )
+
+    def _use(self, state: ServiceState) -> None:
+        """Work on this state. Its parts that are never replaced get shorter names."""
+        self.shared = state
+        self._backend, self._waiters, self._feed = state.backend, state.waiters, state.feed
+        self.find_task, self.prefixes = state.backend.find_task, state.backend.prefixes
+        self.quotas, self.storage, self.collector = state.quotas, state.storage, state.collector
+        self.new_id: Callable[[], str] = state.new_id
+        self.warning_sources = state.warning_sources
+
+    @property
+    def limits(self) -> Limits:
+        return self.shared.limits
+
+    @limits.setter
+    def limits(self, limits: Limits) -> None:
+        self.shared.limits = limits
 
     def advertise(self, http: str, text: str) -> None:
         """Publish the addresses of this node's servers (``HOST:PORT``), to other nodes and in :meth:`cluster`."""
-        self._http = http
-        self._text = text
+        self.shared.http = http
+        self.shared.text = text
         self._backend.advertise(http, text, self._waiters.workers.statuses, self._own_warnings)
 
     def enable_quotas(self, caps: Mapping[str, Cap]) -> None:
@@ -159,7 +194,7 @@ class Service:
 
     def drain(self) -> None:
         """Refuse new operations from now on, and end all waiting requests. Idempotent."""
-        self._stopping = True
+        self.shared.is_stopping = True
         self.end_waits()
         self._feed.close()
 
@@ -168,7 +203,7 @@ class Service:
         self.drain()
         await self.collector.stop()
         await self._backend.stop()
-        await self._history.stop()
+        await self.shared.history.stop()
 
     def check_token(self) -> None:
         """Do nothing, because the clients of this class need no token."""
@@ -189,7 +224,7 @@ class Service:
             for operation in operations:
                 if isinstance(operation, Forget):
                     self._waiters.end_waits_of(operation)
-        if self._stopping:
+        if self.shared.is_stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
         load = self._backend.load()
@@ -227,8 +262,10 @@ class Service:
 
         ``sink`` gets one outcome. With ``only_watches``, a new task is not claimed: the outcome is ``waiters.WOKEN``.
         """
-        if self._stopping or self._feed.outage:
-            not_done = STOPPING if self._stopping else NotDone("unavailable", self._feed.outage)
+        if self.shared.is_stopping or self._feed.outage:
+            not_done = (
+                STOPPING if self.shared.is_stopping else NotDone("unavailable", self._feed.outage)
+            )
             sink(self._backend.status().index, [not_done])
             return noop_cancel
         refused = self.quotas.waiters.acquire(tenant)
@@ -319,7 +356,7 @@ class Service:
         Raises:
             Refusal: ``too_busy``; ``unavailable``: the node is stopping.
         """
-        if self._stopping:
+        if self.shared.is_stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
         refused = self.quotas.watches.acquire(tenant)
         if refused is not None:
@@ -334,7 +371,7 @@ class Service:
         Raises:
             Refusal: ``unavailable``: the node is stopping.
         """
-        if self._stopping:
+        if self.shared.is_stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
         return EventView(self._feed, self._backend.now_ms, self._latest_index)
 
@@ -344,10 +381,10 @@ class Service:
         Raises:
             Refusal: ``unavailable``: the node is stopping.
         """
-        if self._stopping:
+        if self.shared.is_stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
         space = deletions.Space(self.limits.max_stored_bytes, self.storage.with_ceilings)
-        return HistoryView(self._history, self._backend, self.quotas, space)
+        return HistoryView(self.shared.history, self._backend, self.quotas, space)
 
     async def _latest_index(self) -> int:
         """Return the current log index. Without a leader, return a huge one, so that no cursor is too new."""
@@ -368,8 +405,8 @@ class Service:
         warnings, load = self._own_warnings(), self._backend.load()
         members = tuple(
             member._replace(
-                http=self._http,
-                text=self._text,
+                http=self.shared.http,
+                text=self.shared.text,
                 warnings=warnings,
                 memory_bytes=load.memory_bytes,
                 value_file_bytes=load.value_file_bytes,
@@ -416,7 +453,7 @@ class Service:
     async def can_commit(self) -> bool:
         """Return whether the cluster can commit a write now, by writing an empty entry. Success is cached for 1 s."""
         now_s = asyncio.get_running_loop().time()
-        if now_s - self._last_test_write_s > TEST_WRITE_CACHE_S:
+        if now_s - self.shared.last_test_write_s > TEST_WRITE_CACHE_S:
             written = self.run([op.Tick()])
             # ``asyncio.timeout`` needs an asyncio task, which the node of ``raftq.testing`` does not have.
             await asyncio.wait([written], timeout=TEST_WRITE_TIMEOUT_S)
@@ -425,7 +462,7 @@ class Service:
             _, (outcome,) = written.result()
             if isinstance(outcome, NotDone):
                 return False
-            self._last_test_write_s = now_s
+            self.shared.last_test_write_s = now_s
         return True
 
     def load(self) -> Load:
@@ -537,7 +574,7 @@ class Service:
             if replaces:
                 # A full store may be replaced, but the copy must not take the disk space that the log needs.
                 verify = partial(read, check_capacity=self._check_disk)
-                copy = verified_copy(chunks, verify, self.temporary_folder)
+                copy = verified_copy(chunks, verify, self.shared.temporary_folder)
                 chunks = await stack.enter_async_context(copy)
                 _log.warning("the file is verified: an import now replaces all data")
             incoming = read(chunks, self._check_capacity)
@@ -572,7 +609,7 @@ class Service:
         full = self._refusal_if_full(self._backend.load())
         if full is not None:
             raise refusal_of(full, self._backend.status().index)
-        if self._stopping:
+        if self.shared.is_stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
 
     async def _call_backend(self, call: Awaitable[_Answer]) -> _Answer:
@@ -666,8 +703,8 @@ class Service:
 
     def _log_refusal(self, refused: Refused) -> None:
         now_s = asyncio.get_running_loop().time()
-        if now_s >= self._next_full_log_s:
-            self._next_full_log_s = now_s + FULL_LOG_INTERVAL_S
+        if now_s >= self.shared.next_full_log_s:
+            self.shared.next_full_log_s = now_s + FULL_LOG_INTERVAL_S
             _log.warning("new tasks are refused: %s", refused.detail)
 
 

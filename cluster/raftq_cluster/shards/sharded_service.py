@@ -36,15 +36,11 @@ from raftq_cluster.shards.waiting_claims import CrossShardWait
 class ShardedService(Service):
     """Has the state of ``own``, such as its waiters and limits, but overrides the methods that must choose a shard.
 
-    The two objects share one ``__dict__``, so whatever ``Service`` stores is the same in both. Wrapping ``own`` would
-    not do, because inherited methods such as ``run`` must call the ``submit`` of this class.
+    Wrapping ``own`` would not do, because inherited methods such as ``run`` must call the ``submit`` of this class.
     """
 
-    # The only attributes that are not shared. List each new attribute of this class here, or ``own`` gets it too.
-    __slots__ = ("_mover", "_router", "_server", "shards")
-
     def __init__(self, own: Service, router: Router, server: ShardServer, mover: Mover) -> None:
-        self.__dict__ = own.__dict__
+        self._use(own.shared)
         self._mover = mover
         self._router = router
         self._server = server
@@ -64,7 +60,7 @@ class ShardedService(Service):
     ) -> Callable[..., None]:
         """Let a claim wait in the shard of its queues, or in several shards."""
         # A stopping node refuses the claim. A claim that only watches for new tasks watches this node's shard.
-        if self._stopping or only_watches:
+        if self.shared.is_stopping or only_watches:
             return super().claim(claim, wait_ms, sink, tenant, only_watches=only_watches)
         if shard := known_shards(self._router.locator, [claim])[0]:  # "" if it needs several shards
             sink = self._router.sink_for(shard, sink)  # tells the locator where the tasks are

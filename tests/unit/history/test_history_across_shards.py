@@ -42,7 +42,7 @@ async def test_delete_history_by_id_removes_attempts_from_before_a_move() -> Non
             ((count,),) = yield "SELECT count(*) FROM raftq.history", ()
             return int(count)
 
-        old_owner = shards.own("main")._history
+        old_owner = shards.own("main").shared.history
         assert await old_owner.read(count_rows()) == 1
         await client.delete_history(id="a")
         assert await old_owner.read(count_rows()) == 0

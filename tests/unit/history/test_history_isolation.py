@@ -90,7 +90,7 @@ async def test_search_waits_only_for_deletions_of_what_it_may_read(
 ) -> None:
     node = Node()
     await node.add(row("/blog/a", "a"), row("/shop/a", "b"), row("/shop/a", "c"))
-    database = node.service._history._database
+    database = node.service.shared.history._database
     write, may_end = database.write, asyncio.Event()
 
     async def held_once(generator: Any) -> Any:
