@@ -351,7 +351,9 @@ def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds:
     if not options.get("after_any_end"):
         return "result" if has_parents else "success"
     if has_parents:
-        raise ValueError("after_any_end= is not for a job that takes other jobs as arguments")
+        raise ValueError(
+            "after_any_end= cannot be used for a job that takes other jobs as arguments"
+        )
     return "end"
 
 
@@ -394,11 +396,11 @@ def _encode_arguments(
 def _check_rerun(options: CallOptions, config: JobConfig) -> None:
     """Raise ValueError if ``rerun=True`` conflicts with other options."""
     if options.get("key") is None:
-        raise ValueError("rerun= is for jobs with a key=")
+        raise ValueError("rerun= requires key=")
     if config.is_external:
-        raise ValueError("rerun= is for jobs that workers of raftq run")
+        raise ValueError("rerun= cannot be used for an external job")
     if options.get("connection") is not None:
-        raise ValueError("a job with rerun= cannot be part of your own transaction")
+        raise ValueError("rerun= cannot be combined with connection=")
 
 
 def _new_id() -> str:

@@ -189,7 +189,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
 
         ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to ``QUEUE/done/gc=0`` as soon
         as no client holds it. A workflow that has started gets the cancellation in its inbox, unless you hold it. To move or
-        delete such a workflow without its compensations, pass ``force``. ``reason_code`` goes with ``cancel`` or ``err``.
+        delete such a workflow without its compensations, pass ``force``. ``reason_code`` requires ``cancel`` or ``err``.
 
         ``seen`` is the end of the task's inbox when you last read it: the change fails if a message has arrived since. With
         ``suspend`` it succeeds, and any further message makes the task ready. ``status`` is JSON of up to 32 KiB, which

@@ -63,7 +63,7 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
     redone = {number for found in redos.values() for redo in found for number in redo.numbers}
     taken_back, is_superseded = set[int](), False
     for index, entry in enumerate(entries[: max(redos, default=-1) + 1]):
-        # The body must not see a failure that a requeue has taken back.
+        # The body must not see the failure of a command that a requeue repeats.
         failures = [it for it in entry.events if isinstance(it, _FAILURES) and it.number in redone]
         result[index] = replace(entry, events=[it for it in entry.events if it not in failures])
         taken_back |= {failure.number for failure in failures}

@@ -47,7 +47,10 @@ MAX_RESUMED_BYTES: Final = 2**20
 
 
 class Endings:
-    """Builds the commits for one claim of a task. An inbox message that came since the last read undoes a sleep, and refuses an end."""
+    """Builds the commits for one claim of a task.
+
+    If an inbox message has come since the last read, the cluster wakes the task instead of suspending it, or refuses to end it.
+    """
 
     def __init__(self, function: JobDefinition, task: Task, journal: Journal, keep_ms: int) -> None:
         self._function, self._task, self._journal, self._keep_ms = function, task, journal, keep_ms

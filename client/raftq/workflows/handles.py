@@ -123,7 +123,7 @@ class WorkflowHandle(Job[R_co]):
         """
         if not types_of(signal_of(signal)).is_update:
             raise TypeError(
-                f"{signal!r} is no raftq.Signal(…, reply=TYPE): declare one, or use send"
+                f"{signal!r} is not an update: declare it as raftq.Signal(…, reply=TYPE), or use send"
             )
         reply = await self._deliver(client, signal, value, id, by, duration_s(timeout))
         if reply.state != "replied":
@@ -215,9 +215,8 @@ class WorkflowHandle(Job[R_co]):
         is still running is not changed.
 
         Raises:
-            InvalidRequest: nothing would run, because it has ended or was forked, its failed child cannot be resumed, or
-                something was begun after its failure, such as an undo, or its timeout has passed. The message names
-                the command to use.
+            InvalidRequest: the workflow has ended, was forked, has timed out, or has run its cleanup, such as an undo; or
+                its failed child cannot be resumed. The message shows the ``raftq fork`` command to use instead.
             JobNotFound: the workflow is no longer kept.
         """
         await super()._requeue(client)

@@ -72,7 +72,7 @@ class Failure(NamedTuple):
 
     redo: wire.Redo  # the last event of its journal
     source: str  # the name of the step or child that has raised its error, or ""
-    needs_fork: bool  # whether a requeue would run nothing
+    needs_fork: bool  # whether a requeue would have no step to repeat
     has_undo_failed: bool
 
 
@@ -375,7 +375,7 @@ class WorkflowMachine:
         return isinstance(event, wire.Signal) and event.identity() in self._signal_ids
 
     def held_signals(self) -> dict[str, wire.Signal]:
-        """Return the signals, by number, that went to a task for which nothing has waited, as after a lost race."""
+        """Return the signals, by number, that a ``receive`` has taken whose result the body never awaited, as after a lost race."""
         tasks = self.receiving_tasks
         self.receiving_tasks = {task: it for task, it in tasks.items() if not task.is_observed()}
         return {taken.number: taken.signal for taken in self.receiving_tasks.values()}
@@ -562,7 +562,7 @@ class WorkflowMachine:
             if only_dropped and not command.cancelled():
                 continue
             undoing = command.undoing
-            if undoing is None or self._is_beyond_requeue(undoing):
+            if undoing is None or self._is_final_failure(undoing):
                 assert command.undo is not None
                 key, undoing = undoing.key if undoing else "", command.undo(result)
                 command.undoing, undoing.key, undoing.row.undoes = (
@@ -573,7 +573,7 @@ class WorkflowMachine:
             await undoing
             self.undos.pop(command, None)
 
-    def _is_beyond_requeue(self, command: Command) -> bool:
+    def _is_final_failure(self, command: Command) -> bool:
         """Return whether a command has failed, and other work was begun since, so that no requeue would repeat it."""
         return any(it is command and at <= self._last_asked_at for at, it in self._failures)
 
@@ -624,7 +624,7 @@ class WorkflowMachine:
             self._signal_ids[identity] = self._signal_ids.pop(identity)
 
     def answer(self, number: str, reply: wire.UpdateReply) -> None:
-        """Answer an update. Like a command, that keeps a requeue from taking back the failures before it."""
+        """Answer an update. Its sender may act on the reply, so a requeue does not retry steps that failed before it."""
         stored, signal = self.replies.answer(number, reply), self.replies.updates[number]
         self.payload_bytes += size_of(stored)
         self._last_asked_at = self.event_count
@@ -835,7 +835,9 @@ class WorkflowMachine:
                 f"step {stopped.number}, {command.row.name}, was cancelled, but now the code waits for it"
             )
         else:
-            error = ChildCancelled(f"{command.row.child or command.resumes} has not run to its end")
+            error = ChildCancelled(
+                f"{command.row.child or command.resumes} was cancelled, was deleted or has expired"
+            )
             command.set_exception(self.blame(command, error))
 
     def _close_unsuccessful(self, number: int) -> Command:

@@ -292,7 +292,7 @@ class Runner:
                 return self._end_claim()
 
     async def _discard_output(self) -> None:
-        """The marks precede the entry with their cause, so that no crash loses them."""
+        """Mark the output of failed or unused steps as discarded. That precedes their entry, so that no crash loses it."""
         if not self._machine.discarded:
             return
         writer, numbers = channel_of(self._context).stream_writer(), self._machine.discarded
@@ -373,8 +373,8 @@ class Runner:
     def _warn_about_unread_signals(self) -> None:
         for name in dict.fromkeys(signal.name for signal in self._machine.held_signals().values()):
             _log.warning(
-                "task %s of %s has never read the signal %s, which went to a receive that nothing waited for:"
-                " cancel a receive that has lost a race",
+                "task %s of %s has never read the signal %s: flow.receive() took it, but the workflow never awaited that call."
+                " Cancel a receive that has lost a race",
                 self._task.id,
                 self._task.queue,
                 name,
@@ -609,7 +609,7 @@ class Runner:
     # --- work -----------------------------------------------------------------------------------
 
     async def _begin_work(self) -> None:
-        """Make the world follow the open commands. This is idempotent, so a new claim needs no other recovery."""
+        """Start or stop the work of each open command. This is idempotent, so a new claim needs no other recovery."""
         now_ms = self._now_ms()
         suspect = self._suspect_step(now_ms)
         for number, command in list(self._machine.open.items()):

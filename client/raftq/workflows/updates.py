@@ -1,6 +1,6 @@
 """Typed signals, and updates: signals with a reply. Pure.
 
-A reply is a note of a journal entry, not a command, because nothing waits for it in the workflow. A replay repeats the
+A reply is metadata of a journal entry, not a command, because nothing waits for it in the workflow. A replay repeats the
 body's calls of ``reply``, but the stored one stands, since its sender may have it.
 """
 

@@ -246,7 +246,7 @@ def _check_peers(settings: Settings, origins: Mapping[str, str]) -> None:
         )
     if settings.initial_cluster and settings.join == JOIN_WAIT:
         raise _usage_error(
-            "--join wait does not go with --initial-cluster: name nodes of the cluster"
+            "--join wait cannot be combined with --initial-cluster: name nodes of the cluster"
         )
     for name, parse in (
         ("peer_advertise", peer_addresses),

@@ -221,9 +221,9 @@ def test_rerun_requires_key_worker_and_own_request(app):
 
     with pytest.raises(ValueError, match="key="):
         reindex.options(rerun=True).enqueue("a")
-    with pytest.raises(ValueError, match="workers of raftq"):
+    with pytest.raises(ValueError, match="external job"):
         approve.options(key="a", rerun=True).enqueue("a")
-    with pytest.raises(ValueError, match="your own transaction"):
+    with pytest.raises(ValueError, match="connection="):
         reindex.options(key="a", rerun=True, connection=object()).enqueue("a")
 
 

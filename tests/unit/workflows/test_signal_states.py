@@ -132,7 +132,7 @@ def test_signal_to_receive_that_has_lost_a_race_counts_only_once_awaited(
 
     handle = order.enqueue()
     jobs.advance("2m")
-    with pytest.raises(TimeoutError, match="has not waited for"):
+    with pytest.raises(TimeoutError, match="never awaited that call"):
         handle.send("approval", True, wait=0)
     jobs.advance("1h")
     assert states(handle)[0][0] == state

@@ -317,7 +317,7 @@ class JournalEntry(Struct, omit_defaults=True):
     dropped: dict[str, str] = field(default_factory=dict)
     """For the first few signals in ``read`` that had another type, the error."""
     held: dict[str, bool] = field(default_factory=dict)
-    """True if a signal in ``read`` went to a receive that the body has not waited for; False once it has."""
+    """True if ``flow.receive`` has taken a signal in ``read``, but the body has not awaited that call; False once it has."""
     is_partial: bool = False
     """Whether the body has asked for further commands, which a later entry records."""
     is_deadlocked: bool = False
