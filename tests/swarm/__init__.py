@@ -9,6 +9,7 @@ within a few dozen log entries.
 - ``episode``: runs steps on a primary machine, and compares it with a replica that was restored or imported.
 - ``disk``: keeps the replica's values on disk.
 - ``guarantees``: checks each operation against ``docs/guarantees.md``.
+- ``teams``, ``team_tokens``: check that no operation has an effect beyond its token's permissions and quotas.
 - ``invariants``: compares each index and counter with a recount.
 - ``search``: runs episodes, and shrinks those that fail.
 

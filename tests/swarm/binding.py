@@ -12,6 +12,7 @@ So a step stays meaningful when shrinking removes the steps before it. The place
 - An insert with ``is_new_id`` gets an id that was never used.
 - An ``Import`` gets its id, number and records from the last backup. A premature ``end`` sends the next part instead.
 - A ``MovePrefix`` becomes the next step of a move; see ``moves``.
+- A ``ByTeam`` becomes its operation as a node would admit it.
 - The fingerprint is a hash of the operation.
 """
 
@@ -24,7 +25,8 @@ from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, record_key_of
 from tests.swarm.moves import OtherShard
-from tests.swarm.steps import Retry
+from tests.swarm.steps import ByTeam, Retry
+from tests.swarm.team_tokens import admitted
 
 START_MS: Final = 1_800_000_000_000
 HOLDER: Final = "holder"
@@ -55,6 +57,11 @@ class Binder:
         """Return the operation for an entry at ``now_ms``."""
         if type(operation) is Retry:
             return self._sent.get(operation.key, op.Tick())
+        if type(operation) is ByTeam:
+            inner = operation.operation
+            return admitted(
+                operation.masks, self.bind(inner, now_ms) if hasattr(inner, "header") else inner
+            )
         if type(operation) is op.Import:
             return self._import(operation)
         if type(operation) is op.MovePrefix:

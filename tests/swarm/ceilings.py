@@ -21,7 +21,7 @@ from tests.swarm.task_logs import read
 _ROOMS: Final = (-10_000, -300, 0, 30, 500, 2_000)
 
 
-def _bytes_by_prefix(machine: Machine) -> Counter[str]:
+def bytes_by_prefix(machine: Machine) -> Counter[str]:
     sizes = Counter(machine.docs.bytes_by_prefix)
     for prefix, usage in machine.usage_by_prefix.items():
         sizes[prefix] += usage.tasks * TASK_BYTES + usage.size_bytes
@@ -45,7 +45,7 @@ class CeilingDrawer:
 
     def draw(self) -> Ceilings:
         pick: Any = self._pick
-        sizes, prefix = _bytes_by_prefix(self._machine), pick("aab")
+        sizes, prefix = bytes_by_prefix(self._machine), pick("aab")
         max_bytes = max(0, sizes[prefix] + pick(_ROOMS)) // pick((1, 1, 2))
         cap = PrefixCap(prefix, pick((None, None, 1, 3)), pick((None, max_bytes, max_bytes)))
         limit = StoreLimit(
@@ -72,7 +72,7 @@ class _Checker:
     def __init__(self, machine: Machine, modify: op.Modify) -> None:
         self._machine = machine
         self._modify = modify
-        self._bytes, self._tasks = _bytes_by_prefix(machine), _tasks_by_prefix(machine)
+        self._bytes, self._tasks = bytes_by_prefix(machine), _tasks_by_prefix(machine)
         self._inbox = _inbox_ends(machine)
         applied, _ = live_workflows.split_cancellations(machine, modify)
         self._charged = growth_of(machine, applied, task_keys.plan(machine, modify).duplicates)
@@ -114,7 +114,7 @@ class _Checker:
         store_bytes = self._bytes.total()
         self._credit_returns()
         free_bytes = self._credit_own_writes(outcome)
-        sizes, tasks = _bytes_by_prefix(self._machine), _tasks_by_prefix(self._machine)
+        sizes, tasks = bytes_by_prefix(self._machine), _tasks_by_prefix(self._machine)
         grown = [name for name in sizes if sizes[name] > self._bytes[name]]
         for prefix in grown:
             charged = self._charged.by_prefix.get(prefix)

@@ -22,6 +22,13 @@ class Retry(NamedTuple):
     key: str
 
 
+class ByTeam(NamedTuple):
+    """In place of an operation: send it with a team's token. ``masks`` are its permissions; see ``team_tokens``."""
+
+    masks: tuple[int, ...]
+    operation: Any
+
+
 class Restore(NamedTuple):
     """Replace the replica by a machine restored from a snapshot of the primary."""
 

@@ -1,37 +1,40 @@
 """Let two teams with random partial grants act beside a trusted worker, and check the effects of what they do.
 
-The checks compare the tasks before and after an operation. They do not know how its request was authorized.
+The teams try every operation of the state machine. The checks compare the tasks, docs, settings and idempotency keys
+before and after it. They do not know how its request was authorized.
 """
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import starmap
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 from raftq.wire.names import prefix_of, work_queue_of
+from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, key_of, owes_outcome
 from raftq_cluster.core.log_records import CANCEL, INBOX, JOURNAL, OUTCOME, SIGNAL
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.outcomes import Refused, TaskRow
-from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, CLAIM, DELETE, INSERT, READ
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
-from raftq_cluster.service.access.permissions import Caller, authorize
+from raftq_cluster.core.request_header import Ceilings
 from tests.swarm.binding import HOLDER
-from tests.swarm.steps import Entry, require
+from tests.swarm.ceilings import bytes_by_prefix
+from tests.swarm.steps import ByTeam, Entry, require
 from tests.swarm.task_logs import Log, read
+from tests.swarm.team_tokens import FUNCTIONS, masks_of
 
-_FUNCTIONS: Final = ("/a/f", "/a/g", "/b/f")  # each grant covers all queues of one
 _SUFFIXES: Final = ("", "", "", "/err", "/done/gc=0", "/gc=0")
 _EVERYTHING: Final = READ | INSERT | CLAIM | CHANGE | DELETE | MAY_SIGNAL
 _MAX_TASKS: Final = 5  # the worker deletes older ones, so that operations meet
-_TEAM: Final = "team "  # followed by its masks, so that a shrunk episode needs no other state
 _WORKER_HEADER: Final = b'"#":{"progress":1},'
 
 
 def _function_of(queue: str) -> str:
-    return next((it for it in _FUNCTIONS if queue.startswith(it)), work_queue_of(queue))
+    return next((it for it in FUNCTIONS if queue.startswith(it)), work_queue_of(queue))
 
 
 class TeamDrawer:
@@ -42,31 +45,82 @@ class TeamDrawer:
         self._pick: Any = self._random.choice
         self._machine = machine
         self._values = 0
-        self._teams = [self._team(own) for own in _FUNCTIONS[1:]]
+        self._teams = [self._team(own) for own in FUNCTIONS[1:]]
 
-    def _team(self, own: str) -> Caller:
+    def _team(self, own: str) -> tuple[int, ...]:
         usual = (INSERT, READ | INSERT | DELETE, _EVERYTHING - CHANGE, INSERT | CHANGE | DELETE)
-        masks = [
-            _EVERYTHING if it == own else self._pick((*usual, *self._random.sample(range(128), 2)))
-            for it in _FUNCTIONS
-        ]
-        name = _TEAM + " ".join(map(str, masks))
-        return Caller(
-            name, [(f"{it}*", mask) for it, mask in zip(_FUNCTIONS, masks, strict=True)], name
+        return tuple(
+            ALL if it == own else self._pick((*usual, *self._random.sample(range(128), 2)))
+            for it in FUNCTIONS
         )
 
     def entry(self) -> Entry:
-        """Return an operation of the worker, and some of the teams, unless the service refuses them."""
-        operations = [
-            self._pick((self._insert, self._insert, self._claim, self._write, self._change))()
+        """Return an operation of the worker, and some of the teams."""
+        operations: list[Any] = [
+            self._pick((self._insert, self._insert, self._claim, self._write, self._change))(),
         ]
+        if self._random.random() < 0.4:
+            operations.append(
+                self._pick((self._write_docs, self._claim_docs, self._insert_child))()
+            )
         for id_ in self._ids()[:-_MAX_TASKS]:
             delete = op.Delete(id_, 0, op.DeleteOptions(force=True))
             operations.append(op.Modify(op.MODIFY, (), HOLDER, deletes=[delete]))
-        for team in self._random.choices(self._teams, k=4):
+        for team in self._random.choices(self._teams, k=3):
             drawn = self._pick((self._insert, self._claim, self._write, *[self._change] * 5))()
-            operations.append(authorize(team, op.with_header(drawn, token=team.name)))
-        return Entry([[it for it in operations if not isinstance(it, Refused)]])
+            operations.append(ByTeam(team, drawn))
+        team, kinds = (
+            self._pick(self._teams),
+            self._pick(([dialect.Settle], [op.Modify], list(DRAWERS))),
+        )
+        operations += [ByTeam(team, it) for it in DRAWERS[self._pick(kinds)](self)]
+        return Entry([operations])
+
+    def _header(self) -> Any:
+        return op.RequestHeader(f"team-{self._pick('abc')}") if self._random.random() < 0.2 else ()
+
+    def _insert_child(self) -> op.Modify:
+        value, parent = self._value(), self._id()
+        options = op.InsertOptions(parent=parent)
+        child = op.Insert(self._pick(FUNCTIONS), f"t{self._values}", value=value, options=options)
+        return op.Modify(
+            op.MODIFY, (), HOLDER, [child], more=op.More(appends=[op.Append(parent, 0, 0, value)])
+        )
+
+    def _settle(self) -> list[Any]:
+        """Dequeue a task, because only then it has a serial, and settle tasks of its queue."""
+        claim = self._claim()._replace(serial=True)
+        actions = self._random.choices((dialect.ACK, dialect.TOUCH, dialect.NACK), (2, 1, 2), k=2)
+        settle = dialect.Settle(dialect.SETTLE, self._header(), "", claim.queues[0], 0, 0)
+        return [claim, *[settle._replace(action=it, ms=self._pick((0, 9_000))) for it in actions]]
+
+    def _claim_docs(self) -> op.ClaimDocs:
+        sets = [op.SetClaim(self._pick(FUNCTIONS), "k")]
+        task = self._pick((("", 0, ""), ("", 0, ""), (self._id(), 0, "")))
+        return op.ClaimDocs(
+            op.CLAIM_DOCS, self._header(), "w1", sets, self._pick((5, 30_000)), task
+        )
+
+    def _write_docs(self) -> op.Modify:
+        """Write one part, in the name of the holder of every set."""
+        namespace, id_ = self._pick(FUNCTIONS), self._pick("abc")
+        lease: Any = self._some(0.3, arrival=op.LEASE) | {"ms": 30_000}
+        docs = self._pick((
+            *[op.DocParts(inserts=[op.DocInsert(namespace, "k", "", id_, **lease)])] * 3,
+            op.DocParts(changes=[op.DocChange(namespace, id_, 0, value=self._value(), **lease)]),
+            op.DocParts(deletes=[op.DocTarget(namespace, id_, 0)]),
+            op.DocParts(leases=[op.SetLease(namespace, "k", 0, **lease)]),
+        ))  # fmt: skip
+        return op.Modify(op.MODIFY, self._header(), "w1", more=op.More(docs))
+
+    def _renew(self) -> op.Renew:
+        return op.Renew(op.RENEW, self._header(), HOLDER, [op.Target(self._id(), 0)], 30_000)
+
+    def _configure(self) -> op.Configure:
+        pattern = self._pick((*FUNCTIONS, "/a/*", "/b/f*"))
+        return op.Configure(
+            op.CONFIGURE, self._header(), pattern, None, None, self._pick((None, 9_000))
+        )
 
     def _some(self, chance: float, **fields: Any) -> dict[str, Any]:
         return {name: it for name, it in fields.items() if self._random.random() < chance}
@@ -83,7 +137,7 @@ class TeamDrawer:
         return b'{%s"n":%d}' % (self._pick((b"", b"", b"", _WORKER_HEADER)), self._values)
 
     def _claim(self) -> op.Claim:
-        return op.Claim(op.CLAIM, (), "w1", (self._pick(_FUNCTIONS),), 30_000, 1, False)
+        return op.Claim(op.CLAIM, (), "w1", (self._pick(FUNCTIONS),), 30_000, 1, False)
 
     def _insert(self) -> op.Modify:
         value, other = self._value(), self._id()
@@ -91,7 +145,7 @@ class TeamDrawer:
             **self._some(0.3, parent=other, after=(self._id(),), key_rule=op.REPLACE)
         )
         insert = op.Insert(
-            self._pick(_FUNCTIONS) + self._pick(("",) * 9 + _SUFFIXES), f"t{self._values}", value=value, options=options,
+            self._pick(FUNCTIONS) + self._pick(("",) * 9 + _SUFFIXES), f"t{self._values}", value=value, options=options,
             **self._some(0.3, optional=OptionalFields(key="k"), kind=self._pick((JOB, WORKFLOW))),
         )  # fmt: skip
         ids = [other] if options.parent else self._pick(([], [], [insert.id]))
@@ -131,12 +185,44 @@ class TeamDrawer:
             fields = self._some(
                 0.5, value=self._value(), err=self._pick(("", "boom")), arrival=op.DELAY
             )
-            fields |= self._some(0.9, queue=self._pick(_FUNCTIONS) + self._pick(_SUFFIXES))
+            fields |= self._some(0.9, queue=self._pick(FUNCTIONS) + self._pick(_SUFFIXES))
             changes.append(op.Change(id_, 0, **fields, options=op.ChangeOptions(**options)))
         claimant = self._pick((HOLDER, HOLDER, "w2"))
         return op.Modify(
             op.MODIFY, (), claimant, [], changes, deletes, more=self._logs(first, 0.25)
         )
+
+
+DRAWERS: Final[dict[type, Callable[[TeamDrawer], list[Any]]]] = {
+    op.Claim: lambda it: [it._claim()._replace(header=it._header())],
+    op.Modify: lambda it: [it._write_docs()],  # ``entry`` draws those of tasks more often
+    op.Renew: lambda it: [it._renew()],
+    dialect.Settle: TeamDrawer._settle,
+    op.ClaimDocs: lambda it: [it._claim_docs()],
+    op.Configure: lambda it: [it._configure()],
+    op.ChangeSettings: lambda it: [
+        op.ChangeSettings(op.CHANGE_SETTINGS, it._header(), ["lease_ms"], it._configure())
+    ],
+    op.Forget: lambda _: [op.Forget(op.FORGET, (), ("team-a", "team-b", "k0"))],
+    # No client may send the others.
+    op.Withdraw: lambda _: [op.Withdraw(op.WITHDRAW, op.RequestHeader("team-a"))],
+    op.Tick: lambda _: [op.Tick()],
+    op.Verify: lambda _: [op.Verify()],
+    op.Import: lambda _: [op.Import(op.IMPORT, "replace", "file")],
+    op.MovePrefix: lambda _: [op.MovePrefix(op.MOVE_PREFIX, "fence", "a", 1)],
+    op.Collect: lambda _: [op.Collect(op.COLLECT, "/a/f/done/gc=0", 3)],
+    op.CollectDocs: lambda _: [op.CollectDocs(op.COLLECT_DOCS, "/a/f", "k", ("a",))],
+    op.InsertCommitted: lambda _: [
+        op.InsertCommitted(op.INSERT_COMMITTED, [op.Insert("/a/f", "t")])
+    ],
+    op.SkipSerials: lambda _: [op.SkipSerials(op.SKIP_SERIALS, 1)],
+}
+"""For each operation, what a team sends to try it. If it has a new kind of effect, add a check to ``_Checker``."""
+_WITH_HEADER: Final = {
+    get_args(it.__annotations__["kind"])[1]
+    for it in get_args(op.Operation)
+    if "header" in it._fields
+}
 
 
 class _Seen(NamedTuple):
@@ -168,11 +254,19 @@ def _observe(machine: Machine) -> dict[str, _Seen]:
     }  # fmt: skip
 
 
+def _observe_docs(machine: Machine) -> dict[tuple[str, str], tuple[Any, dict[str, Any]]]:
+    """Return the lock and the docs of each set, by namespace and key."""
+    return {
+        (it.namespace.name, it.key): (it.lock, {doc.id: doc for doc in it.sorted_docs()})
+        for it in machine.docs.sets()
+    }
+
+
 @contextmanager
 def checking_effects(machine: Machine, operation: Any) -> Iterator[None]:
-    """Check what happens to the tasks in this context, if the operation is that of a team."""
-    token = op.header_of(operation).token if operation[0] in (op.MODIFY, op.CLAIM) else ""
-    checker = _Checker(machine, operation) if token.startswith(_TEAM) else None
+    """Check what happens in this context, if the operation is that of a team."""
+    is_team = operation[0] in _WITH_HEADER and masks_of(op.header_of(operation).token)
+    checker = _Checker(machine, operation) if is_team else None
     yield
     if checker is not None:
         checker.check()
@@ -183,8 +277,13 @@ class _Checker:
 
     def __init__(self, machine: Machine, operation: Any) -> None:
         self._machine, self._operation, self._before = machine, operation, _observe(machine)
-        masks = op.header_of(operation).token.removeprefix(_TEAM).split()
-        self._masks = dict(zip(_FUNCTIONS, map(int, masks), strict=True))
+        self._header = op.header_of(operation)
+        self._masks = masks_of(self._header.token)
+        self._docs, self._settings = _observe_docs(machine), set(machine.settings.rows())
+        self._key_bytes, self._bytes = (
+            Counter(machine.keys.bytes_by_token),
+            bytes_by_prefix(machine),
+        )
 
     def _needs(self, effect: str, any_of: int, *queues: str) -> None:
         is_allowed = any(self._masks.get(_function_of(queue), 0) & any_of for queue in queues)
@@ -192,6 +291,47 @@ class _Checker:
 
     def check(self) -> None:
         after = _observe(self._machine)
+        self._check_tasks(after)
+        self._check_docs()
+        for row in self._settings.symmetric_difference(self._machine.settings.rows()):
+            self._needs("settings change", ADMIN, row.pattern)
+        self._check_quotas(after)
+
+    def _check_docs(self) -> None:
+        now_ms = self._machine.now_ms
+        for (namespace, key), (lock, docs) in _observe_docs(self._machine).items():
+            old_lock, old_docs = self._docs.get((namespace, key), (None, {}))
+            for id_ in old_docs.keys() | docs.keys():
+                if docs.get(id_) != old_docs.get(id_):
+                    needed = DELETE if id_ not in docs else CHANGE if id_ in old_docs else INSERT
+                    self._needs("a doc is written", needed, namespace)
+            was_held = old_lock is not None and old_lock.is_held(now_ms)
+            # ``SECURITY.md`` lists the exception: the first docs of a set can bring a lease.
+            is_taken = lock.is_held(now_ms) and (old_docs or not docs)
+            if lock != old_lock and (was_held or is_taken):
+                self._needs("the lease of a doc set changes", CLAIM, namespace)
+
+    def _check_quotas(self, after: dict[str, _Seen]) -> None:
+        """Require that an operation carries the limits of what it stores. ``ceilings`` checks that they hold."""
+        machine, ceilings = self._machine, Ceilings(*self._header.ceilings)
+        own, key_bytes = self._header.token.encode(), Counter(machine.keys.bytes_by_token)
+        changed = {*(key_bytes - self._key_bytes), *(self._key_bytes - key_bytes)}
+        require(changed <= {own}, "a team changes the keys of another", self._operation)
+        if self._header.key or key_bytes[own] > self._key_bytes[own]:
+            require(ceilings.max_key_bytes, "without quota, keys are stored", self._operation)
+        gets_outcome = any(  # which needs no space
+            record.type == OUTCOME
+            for id_, old in self._before.items()
+            if id_ in after
+            for record in after[id_].inbox.trimmed(old.inbox.end).records
+        )
+        marks_retry = self._operation[0] == op.CLAIM and any(  # likewise
+            old.other_logs != after[id_].other_logs for id_, old in self._before.items()
+        )
+        if bytes_by_prefix(machine) - self._bytes and not (gets_outcome or marks_retry):
+            require(ceilings.caps, "without quota, a prefix grows", self._operation)
+
+    def _check_tasks(self, after: dict[str, _Seen]) -> None:
         for id_, old in self._before.items():
             fields = OptionalFields(*old.row.optional)
             if id_ not in after and not (fields.key and fields.cancelled):
@@ -232,6 +372,9 @@ class _Checker:
             if row.claims != was.claims:
                 self._needs("a task is claimed", CLAIM, was.queue)
             return
+        if self._is_lease_change(old, new):
+            self._needs("a lease changes", CLAIM | CHANGE, was.queue)
+            return
         is_ended = row.queue != was.queue and row.queue.endswith("gc=0")
         is_rewritten = row.value != was.value and (_WORKER_HEADER in row.data or old.journal.end)
         is_awaited = owes_outcome(was.optional) or old.has_dependents
@@ -243,6 +386,21 @@ class _Checker:
             self._needs(
                 "a task changes", CHANGE | (DELETE if row.queue != was.queue else 0), was.queue
             )
+
+    def _is_lease_change(self, old: _Seen, new: _Seen) -> bool:
+        """Return whether a task was held or ready, and only its lease has changed, or has let a cancellation end it."""
+        was, row = old.row, new.row
+        is_delayed = was.at > self._machine.now_ms and not was.claimant
+        if is_delayed or self._operation[0] == op.MODIFY or row.version == was.version:
+            return False
+        lease = {
+            name: getattr(row, name)
+            for name in ("version", "at", "claimant", "modified", "expired_leases")
+        }
+        fields = OptionalFields(*was.optional)
+        return bool(fields.cancelled or fields.replaced) or new == old._replace(
+            row=was._replace(**lease)
+        )
 
     def _names_destination(self, row: TaskRow) -> bool:
         changes = starmap(op.Change, op.Modify(*self._operation).changes)

@@ -8,6 +8,7 @@ import pytest
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import (
+    authorization,
     cancellation,
     growth,
     idempotency,
@@ -22,6 +23,7 @@ from raftq_cluster.core.handlers import (
     task_logs,
     transaction,
 )
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
@@ -30,10 +32,13 @@ from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.task_logs import TaskLogs
 from raftq_cluster.core.transitions import endings, lifecycle, log_time, owned_logs, stored_values
+from raftq_cluster.service.access import effects
 from tests.support.mutation import mutate
 from tests.swarm.episode import Episode
 from tests.swarm.generator import OPERATIONS, SETTINGS
-from tests.swarm.search import Failure, run_seed, shrink
+from tests.swarm.search import Failure, run_seed, run_steps, shrink
+from tests.swarm.steps import ByTeam
+from tests.swarm.teams import DRAWERS, TeamDrawer
 
 pytestmark = pytest.mark.slow
 SAMPLE = 600  # episodes
@@ -97,6 +102,12 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
     assert event_kinds == set(range(events.RESUMED + 1))
 
 
+def test_teams_try_every_operation() -> None:
+    drawer = TeamDrawer(0, Machine())
+    assert set(DRAWERS) == set(OPERATIONS), "add a generator to DRAWERS in tests/swarm/teams.py"
+    assert all(type(draw(drawer)[-1]) is kind for kind, draw in DRAWERS.items())
+
+
 # Name -> a function, a part of its source, the bug to put there, the check that must catch it, and the first seed
 # that does. The search starts there to save time, and continues if the generator has changed.
 MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
@@ -105,7 +116,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "    self._remove_bucket(",
         "    if queue.rate is not None: self._remove_bucket(",
         "recount differs: empty queues",
-        3123,
+        1576,
     ),
     "the fast path of a claim ignores throttled groups": (
         leases.claim,
@@ -280,14 +291,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         " or task.is_dead_lettered()",
         "",
         "a workflow that cannot read accepts a signal",
-        12,
+        114,
     ),
     "a signal that starts its workflow needs no permission": (
         inbox.recipients,
         "if grants is not None and",
         "if task is not None and grants is not None and",
         "without permission, a workflow starts with a signal",
-        29,
+        80,
     ),
     "a suspension ignores a later message": (
         inbox.with_suspension,
@@ -420,14 +431,42 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "gets_logs or facts.has_logs(row.id)",
         "gets_logs",
         "without permission, logs arrive",
-        29,
+        12,
     ),
     "an awaited task succeeds in a done queue of no function without permission": (
         move_permissions._of_move,
         "    if stays or",
         "    if destination == row.queue + '/gc=0': pass\n    elif stays or",
         "without permission",
-        46,
+        675,
+    ),
+    "an ack needs only the permission to delete": (
+        effects._settle_may_need,
+        "== dialect.TOUCH",
+        "!= dialect.NACK",
+        "without permission, a child gets an outcome",
+        420,
+    ),
+    "a nack reschedules any task": (
+        authorization.settle_refusal,
+        "and is_delayed",
+        "and False",
+        "without permission, a task changes",
+        114,
+    ),
+    "a write to a doc set needs no permission for its lease": (
+        authorization.doc_lease_refusal,
+        "if is_affected and",
+        "if False and",
+        "without permission, the lease of a doc set changes",
+        12,
+    ),
+    "the receipts of signals have no quota": (
+        effects._has_posts,
+        "return ",
+        "return False and ",
+        "without quota, keys are stored",
+        12,
     ),
     "logs are charged to the queue that a request names": (
         growth._Tally.add_logs,
@@ -470,3 +509,12 @@ def test_shrink_leaves_only_the_operations_that_a_failure_needs(
     assert len(operations) == 2
     assert all(type(one) is not op.Tick for one in operations)
     assert small.report().count("Entry(segments=") in (1, 2)
+
+
+def test_shrink_keeps_the_grants_of_a_team(monkeypatch: pytest.MonkeyPatch) -> None:
+    *mutation, check, seed = MUTANTS["the receipts of signals have no quota"]
+    with monkeypatch.context() as mutated:
+        mutate(mutated, *mutation)
+        small = shrink(first_failure(check, seed))
+    assert ByTeam.__name__ in small.report()
+    assert run_steps(small.steps) is None  # so the bug causes the failure, and not a lack of checks
