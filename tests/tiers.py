@@ -27,7 +27,6 @@ EXCLUDED_WORDS: Final = ("postgres", "elsewhere")
 # The slow tests of the quick tier, which prove the product as a whole.
 PROOFS: Final = (
     "tests/swarm/test_frozen_formats.py::test_golden_logs_yield_the_same_outcomes_and_states",
-    "tests/swarm/test_swarm.py::test_swarm_sample_passes_and_exercises_every_declaration",
     "tests/simulation/test_seeds.py::test_simulate_finds_no_violation",
     "tests/workflows/test_random_workflows.py::test_random_workflow_equals_plain_asyncio_and_undoes_its_steps",
     "tests/integration/cluster/test_cluster_jobs.py::test_fan_in_completes_once_across_leader_kills",

@@ -1,5 +1,5 @@
-# Runs each suite of scripts/e2e once a week. They are too slow for every commit, and many use programs that change on
-# their own schedule.
+# Runs each end-to-end suite once a week. They are too slow for every commit, and many use programs that change on their
+# own schedule.
 name: e2e
 on:
   schedule: [{cron: "17 3 * * 0"}]

@@ -123,6 +123,6 @@ def _describe_failed_part(part: "FailedPart") -> str:
         "claimed": f"{part.claimant} has claimed it" if part.claimant else "you do not hold it",
         "position": "its log does not end at this position",
         "cancelled": "it was cancelled",
-        "unread_messages": "it has new mail",
+        "unread_messages": "its inbox has a new message",
     }
     return f"{part.part} {part.id or part.key or ''}: {reasons.get(part.reason, part.reason)}"
