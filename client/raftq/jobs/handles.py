@@ -37,7 +37,14 @@ from raftq.errors import (
     TooLarge,
 )
 from raftq.jobs import job_state, results
-from raftq.jobs.definition import JobDefinition, active_run, app_state, inline_runner, spec_of
+from raftq.jobs.definition import (
+    JobApp,
+    JobDefinition,
+    active_run,
+    app_state,
+    inline_runner,
+    spec_of,
+)
 from raftq.jobs.held_jobs import RETRY_PAUSE_S, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
@@ -451,6 +458,8 @@ class Job(MigrationHints, Generic[R_co]):
                 in_memory = app_state(self.function.app).in_memory
                 if in_memory and in_memory.max_wait_s < inf and status.state == "waiting":
                     reason = "in a test, jobs run only during InMemoryApp.advance()"
+                if in_memory:
+                    reason += await _external_job_hint(client, self.function.app)
                 if error_line := status.error.partition("\n")[0]:
                     reason += f"; last error: {error_line}"
             except JobNotFound:  # the job has ended meanwhile
@@ -500,6 +509,15 @@ class Job(MigrationHints, Generic[R_co]):
 def ref_of(job: Job[Any]) -> JobRef:
     """Return the internal state of a handle."""
     return job._ref  # noqa: SLF001 - the accessor
+
+
+async def _external_job_hint(client: AsyncClient, app: JobApp) -> str:
+    """Return the advice for a test in which an external job is waiting, or ""."""
+    for function in app.functions.values():
+        if spec_of(function).config.is_external and await client.peek(function.queue, limit=1):
+            patch = f'mock.patch.object({function.name}, "function", …)'
+            return f"; in a test, finish the external job {function.name}, or run it with {patch}"
+    return ""
 
 
 def _cancelled_text(task: Task) -> str:

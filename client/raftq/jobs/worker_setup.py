@@ -106,13 +106,18 @@ def worker_of(
 
 
 def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFunction[..., Any]]]:
-    """Return the functions that are not external, each with its app."""
+    """Return the functions that workers run, each with its app: those that are not external, or that a test has mocked."""
     return [
         (app, function)
         for app in apps
         for function in app.functions.values()
-        if not spec_of(function).config.is_external
+        if not spec_of(function).config.is_external or _is_mocked(function)
     ]
+
+
+def _is_mocked(function: JobFunction[..., Any]) -> bool:
+    is_test = app_state(function.app).in_memory is not None
+    return is_test and function.function is not function.__wrapped__
 
 
 def _selected_queues(apps: Sequence[WorkerApp], names: Collection[str]) -> set[str]:
@@ -152,7 +157,7 @@ def handle_jobs(
     control_of(worker).handle(
         function.queue,
         handler,
-        attempts=config.attempts,
+        attempts=1 if config.is_external else config.attempts,  # a mock; see ``_is_mocked``
         backoff=backoff_s,
         retry_if=config.is_retryable,
         failed_value=job_state.failed_value,

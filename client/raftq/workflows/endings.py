@@ -189,7 +189,7 @@ class Endings:
             attempt=next_attempt(task),
             err=truncate(err),
             reason_code=code,
-            status=wire.Waits(),
+            status=wire.Waits(failed_child=failure.child),
             result=results.of_failure(
                 task, error, machine.started_ms, can_resume=is_short and not failure.needs_fork
             ),

@@ -72,6 +72,7 @@ class Failure(NamedTuple):
 
     redo: wire.Redo  # the last event of its journal
     source: str  # the name of the step or child that has raised its error, or ""
+    child: str  # the id of the child that has caused its error, or ""
     needs_fork: bool  # whether a requeue would have no step to repeat
     has_undo_failed: bool
 
@@ -482,7 +483,8 @@ class WorkflowMachine:
             failed=0 if cause is None else cause.number,
         )
         source = next((it.row.name for raised, it in self._raised if raised is error), "")
-        return Failure(redo, source, needs_fork, has_undo_failed=bool(self.undos))
+        child = origin.row.child if (origin := self._cause_of(error)) else ""
+        return Failure(redo, source, child, needs_fork, has_undo_failed=bool(self.undos))
 
     def _cause_of(self, error: BaseException) -> Command | None:
         """Return the command that has failed with this error or with one of its causes, or whose time has run out."""

@@ -6,7 +6,8 @@ app = raftq.App("/shop")
 
 
 @app.job(external=True, keep="1h")
-def print_label(order: int) -> str: ...
+def print_label(order: int) -> str:
+    raise NotImplementedError  # the TypeScript program runs it
 
 
 @app.workflow(keep="1d")

@@ -1,5 +1,6 @@
-"""Every ``raftq`` and ``raftqd`` command in the manual exists, with the options that the manual gives it."""
+"""Every ``raftq`` and ``raftqd`` command in the manual or in a message exists, with the options that it has there."""
 
+import ast
 import re
 import shlex
 from collections.abc import Iterator
@@ -55,3 +56,47 @@ def test_documented_command_parses(page: str, line: str) -> None:
     # Some commands end the program, and some name files of the reader.
     with suppress(click.exceptions.Exit, FileNotFoundError):
         read(root if program == "raftq" else raftqd, program, args, None)
+
+
+SOURCES = [*(ROOT / "client/raftq").rglob("*.py"), *(ROOT / "cluster/raftq_cluster").rglob("*.py")]
+ADVICE = re.compile(r"(?:^|[:('`] ?|\b(?:run|use|with|or|then) )(raftqd? [a-z][^,;:()'`.\n]*)")
+
+
+def texts(tree: ast.AST) -> Iterator[str]:
+    """Yield the string literals of a module, without docstrings. X stands for an interpolated value."""
+    skipped = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr):
+            skipped.add(node.value)
+        elif isinstance(node, ast.JoinedStr):
+            skipped.update(node.values)
+            yield "".join(it.value if isinstance(it, ast.Constant) else "X" for it in node.values)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in skipped:
+            yield node.value
+
+
+def unknown_words(line: str) -> list[str]:
+    """Return the subcommand or the options of an advised command that do not exist. Prose may follow it."""
+    program, *args = line.split()
+    command = root if program == "raftq" else raftqd
+    while isinstance(command, click.Group) and args:
+        if (child := command.get_command(click.Context(command), args[0])) is None:
+            break
+        command, args = child, args[1:]
+    if (
+        command is root
+    ):  # without an option or an argument, it is prose, such as "raftq needs no tables"
+        return args[:1] if re.match(r"raftq [a-z-]+ (--|[A-Z])", line) else []
+    if command.context_settings.get("ignore_unknown_options"):  # it passes them on
+        return []
+    known = {"--help", *(name for it in command.params for name in (*it.opts, *it.secondary_opts))}
+    return [it for it in re.findall(r"(?<= )--[a-z-]+", line) if it not in known]
+
+
+def test_advised_commands_exist() -> None:
+    sources = [text for path in SOURCES if "raftq " in (text := path.read_text("utf-8"))]
+    lines = {
+        it for text in sources for each in texts(ast.parse(text)) for it in ADVICE.findall(each)
+    }
+    assert len(lines) > 100
+    assert {line: unknown for line in lines if (unknown := unknown_words(line))} == {}

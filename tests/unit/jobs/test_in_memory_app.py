@@ -4,6 +4,7 @@ import asyncio
 import threading
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import Phase, given, settings
@@ -341,3 +342,40 @@ def test_advance_starts_jobs_of_slow_rate_on_time():
 def test_advance_in_one_step_equals_many_short_ones(advances_s, delays_s, again_s, options):
     in_one_step = starts_of([sum(advances_s)], delays_s, again_s, **options)
     assert in_one_step == starts_of(advances_s, delays_s, again_s, **options)
+
+
+@pytest.fixture
+def upload():
+    app = raftq.App("/pictures")
+
+    @app.job(external=True)
+    def thumbnail(name: str) -> str:
+        pytest.fail(f"the stub was called for {name}")
+
+    @app.workflow
+    async def upload(flow: raftq.AsyncFlow) -> str:
+        try:
+            return await flow.child(thumbnail, "cat")
+        except OSError as error:
+            return str(error)
+
+    return upload
+
+
+@pytest.mark.parametrize("effect", ["small.png", OSError("small.png")])
+def test_advance_runs_the_mock_of_an_external_job_once(upload, effect) -> None:
+    thumbnail = upload.app.functions["/pictures/thumbnail"]
+    patch = mock.patch.object(thumbnail, "function", side_effect=[effect])
+    with InMemoryApp(upload.app) as in_memory, patch as function:
+        handle = upload.enqueue()
+        in_memory.advance()
+        assert handle.result(0) == "small.png"
+    function.assert_called_once_with("cat")
+
+
+def test_result_says_how_to_run_an_external_job_in_a_test(upload) -> None:
+    with InMemoryApp(upload.app) as in_memory:
+        handle = upload.enqueue()
+        in_memory.advance()
+        with pytest.raises(TimeoutError, match=r'mock.patch.object\(thumbnail, "function"'):
+            handle.result(0)

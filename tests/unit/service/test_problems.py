@@ -93,8 +93,9 @@ async def test_problems_report_always_failing_queue_until_task_succeeds() -> Non
     await service.start()
 
     async def attempt(**fields: object) -> None:
-        _, (claimed,) = await service.run([claim("a")])
-        await service.run([modify(changes=[change(claimed.tasks[0], arrival=op.DELAY, **fields)])])
+        _, (claimed,) = await service.run([claim("a", claimant="w4")])
+        ended = change(claimed.tasks[0], arrival=op.DELAY, **fields)
+        await service.run([modify(changes=[ended], claimant="w4")])
         backend.clock_ms += 1_000
 
     backend.clock_ms += 500

@@ -13,6 +13,18 @@ from raftq_cluster.service.service import Service
 pytestmark = pytest.mark.asyncio
 
 MINUTE_MS = 60_000
+MIN_BLAMED_TASKS = 3
+
+
+async def run_tasks(service: Service, release: str, count: int, error: str = "") -> None:
+    worker = f"vm-1.1.0123abcd+{release}"
+    for _ in range(count):
+        await service.run([modify(inserts=[op.Insert("a", service.new_id())])])
+        _, (claimed,) = await service.run([claim("a", claimant=worker)])
+        (row,) = claimed.tasks
+        failed = change(row, queue="a/err", arrival=op.DELAY, err=error)
+        end = {"changes": [failed]} if error else {"deletes": [target(row)]}
+        await service.run([modify(**end, claimant=worker)])
 
 
 @pytest.mark.parametrize(
@@ -33,15 +45,9 @@ async def test_problems_blame_release_if_errors_began_at_its_rollout(runs, blame
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
-    for number, (release, after_ms, *fails) in enumerate(runs):
-        worker = f"vm-1.{number}.0123abcd+{release}"
+    for release, after_ms, *fails in runs:
         backend.clock_ms += after_ms
-        await service.run([modify(inserts=[op.Insert("a", f"t{number}")])])
-        _, (claimed,) = await service.run([claim("a", claimant=worker)])
-        (row,) = claimed.tasks
-        failed = change(row, queue="a/err", arrival=op.DELAY, err="boom")
-        end = {"changes": [failed]} if fails else {"deletes": [target(row)]}
-        await service.run([modify(**end, claimant=worker)])
+        await run_tasks(service, release, MIN_BLAMED_TASKS, "boom" if fails else "")
     backend.clock_ms += 1_000
     assert service.workers() == []
     (problem,) = (await find_problems(service))[1]
@@ -72,6 +78,35 @@ async def test_problems_blame_release_only_if_earlier_one_did_better(old_fails, 
         backend.clock_ms += 2_000
     (problem,) = [it for it in (await find_problems(service))[1] if it.error == "new"]
     assert problem.do.partition(";")[0] == f"fix the cause{advice}"
+    await service.stop()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_blamed"),
+    [
+        ([("1", 9)], [("2", 9), ("2", 3, "boom")], True),
+        ([("1", 9)], [("2", 9), ("2", 1, "boom")], False),  # one bad input
+        ([("1", 9)], [("2", 9), ("1", 3, "boom")], False),  # the old release has run them
+        ([("1", 9)], [("2", 3, "boom"), ("1", 3, "boom")], False),  # it fails there, too
+        (
+            [("1", 40), ("1", 3, "other")],
+            [("2", 40), ("2", 3, "boom")],
+            False,
+        ),  # as often as before
+    ],
+)
+async def test_problems_blame_release_only_if_it_ran_the_tasks_and_failures_rose(
+    before, after, is_blamed
+) -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    for runs in (before, after):
+        for run in runs:
+            await run_tasks(service, *run)
+        backend.clock_ms += MINUTE_MS
+    (problem,) = [it for it in (await find_problems(service))[1] if it.error == "boom"]
+    assert (problem.before != "", "roll back" in problem.do) == (is_blamed, is_blamed)
     await service.stop()
 
 

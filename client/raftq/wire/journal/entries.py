@@ -382,6 +382,8 @@ class Waits(Struct, omit_defaults=True):
     """The children since the workflow last had none, with those that a map has yet to begin."""
     children_done: int = 0
     children_failed: int = 0
+    failed_child: str = ""
+    """For a failed workflow, the id of the child whose error has caused that, if there is one."""
     phase: Literal["", "cancelling", "compensating", "restarting"] = ""
     refused: list[str] = field(default_factory=list)
     """The names of the signals that are refused, because too many of them are unread."""

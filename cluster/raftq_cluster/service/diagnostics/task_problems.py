@@ -7,9 +7,12 @@ There are two kinds of report:
   kind.
 
 Errors often begin with a deployment. So a report names a suspect if there is one: a worker with new code that started
-shortly before the first failure. A release is blamed, with the advice to roll back, only if an earlier release did
-better: it has worked on the queue, and the queue was not failing yet when the new one started. A release that
-is deployed again after a later one is itself a rollback, and is not blamed.
+shortly before the first failure. A rollback has a cost, so it is advised only with all of this evidence:
+
+* The failing code ran in that release, for several tasks, and for most of those that failed. If a workflow has failed
+  because of a child, that is the child's code.
+* Failures rose: the queue was not failing yet, and the share of failed attempts has at least doubled.
+* An earlier release has worked on the queue. One that is deployed again after a later one is itself a rollback.
 """
 
 from collections import defaultdict
@@ -18,16 +21,21 @@ from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
+from raftq.wire.events import Kind, SeriesReply
+from raftq.wire.names import work_queue_of
 from raftq_cluster.backends.api import Status, WorkerStatus
-from raftq_cluster.core.field_types import reason_code_of
-from raftq_cluster.core.outcomes import Failure
-from raftq_cluster.core.queries import Failures, Queues, Tasks
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
+from raftq_cluster.core.outcomes import Failure, TaskRow
+from raftq_cluster.core.queries import Failures, Queues, Statuses, Tasks
+from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.error_groups import ErrorGroup, group_errors
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.releases import MAX_IDLE_MS, Period
-from raftq_cluster.service.events.trends import FailingQueue
+from raftq_cluster.service.events.trends import RECENT_STEPS, FailingQueue
 from raftq_cluster.service.workers import place_of, release_of
+from raftq_cluster.service.workflows.rules import waits_of
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
 SUSPECT_MS: Final = 120_000  # a worker that started less than this before an error is a suspect
@@ -36,6 +44,10 @@ RELEASE_LINGERS_MS: Final = STEP_MS
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
 MAX_FAILURES: Final = 10_000  # distinct errors examined; more than a node keeps
 MAX_PROBLEMS_PER_KIND: Final = 20  # problems of one kind that are reported
+MIN_BLAMED_TASKS: Final = 3  # fewer failed tasks may just have bad input
+MAX_EXAMINED: Final = 100  # failed attempts whose workers are examined
+MAX_EXAMPLES: Final = 10  # failed workflows whose children are examined
+MAX_DEPTH: Final = 5  # of those children
 _REST_OF_SECOND_MS: Final = 999
 
 
@@ -53,6 +65,15 @@ class _Cause(NamedTuple):
 
     text: str = ""
     previous_release: str = ""
+
+
+class _Origin(NamedTuple):
+    """Where the code that fails has run. Its events are of ``kind``, with one of these masked errors, from ``since`` on."""
+
+    queue: str
+    kind: Kind
+    errors: Collection[str]
+    since: int
 
 
 class _Deployments(NamedTuple):
@@ -73,10 +94,15 @@ class _Deployments(NamedTuple):
         ]
         return min(times)
 
-    def cause_of(self, queue: str, began_at: int) -> _Cause:
-        """Return the deployment that may explain the failures that began in a queue at ``began_at``."""
-        suspect = _newest_suspect(self.suspects, queue, began_at)
+    async def cause_of(self, service: ServiceApi, origin: _Origin, began_at: int) -> _Cause:
+        """Return the deployment that may explain the failures that began at ``began_at``."""
+        queue = origin.queue
+        suspects = _recent_suspects(self.suspects, queue, began_at)
+        workers = await _workers_of(service, origin) if suspects else []
+        suspect = next((it for it in suspects if _has_run_them(it, workers)), None)
         if suspect is None or self.failing_since.get(queue, began_at) < suspect.since:
+            return _Cause()
+        if not _have_failures_risen(service.events().statistics().series(queue), suspect.since):
             return _Cause()
         later_ms = began_at - suspect.since
         later = "right after" if later_ms < STEP_MS else f"{later_ms // 1_000} s after"
@@ -175,8 +201,8 @@ def _workers_with_new_code(
     return suspects
 
 
-def _newest_suspect(suspects: Sequence[_Suspect], queue: str, began_at: int) -> _Suspect | None:
-    """Return the newest suspect that started shortly before the failures in a queue began, and still ran then."""
+def _recent_suspects(suspects: Sequence[_Suspect], queue: str, began_at: int) -> list[_Suspect]:
+    """Return the suspects that started shortly before the failures in a queue began and still ran then, newest first."""
     candidates = [
         suspect
         for suspect in suspects
@@ -184,7 +210,53 @@ def _newest_suspect(suspects: Sequence[_Suspect], queue: str, began_at: int) -> 
         and 0 <= began_at - suspect.since < SUSPECT_MS
         and (suspect.until is None or suspect.until >= began_at)
     ]
-    return max(candidates, key=lambda suspect: (suspect.since, suspect.worker), default=None)
+    return sorted(candidates, key=lambda suspect: (suspect.since, suspect.worker), reverse=True)
+
+
+async def _workers_of(service: ServiceApi, origin: _Origin) -> list[str]:
+    """Return the worker of each of the first tasks that have failed, as far as this node still has their events."""
+    events = await service.events().of_queue(origin.queue, origin.kind, origin.since, MAX_EXAMINED)
+    return list({it.id: it.by for it in events if mask_error(it.error) in origin.errors}.values())
+
+
+def _has_run_them(suspect: _Suspect, workers: Sequence[str]) -> bool:
+    """Return whether the failed tasks ran with a suspect's code. Without a release, it is only named, so one is enough."""
+    if not (release := release_of(suspect.worker)):
+        return suspect.worker in workers
+    count = sum(release_of(worker) == release for worker in workers)
+    return count >= MIN_BLAMED_TASKS and 2 * count > len(workers)
+
+
+def _have_failures_risen(series: SeriesReply, deployed_at: int) -> bool:
+    """Return whether the share of failed attempts has at least doubled, from the five minutes before a time to those after."""
+    step = len(series.done) + (deployed_at - series.end) // series.step_ms
+
+    def share(first: int, end: int) -> float:
+        failed = sum(series.retried[first:end]) + sum(series.failed[first:end])
+        return failed / max(1, failed + sum(series.done[first:end]))
+
+    before = share(max(0, step - RECENT_STEPS), step)
+    return step > 0 and share(step, step + RECENT_STEPS) >= 2 * before
+
+
+async def _origin_of(service: ServiceApi, own: _Origin, examples: Sequence[TaskRow]) -> _Origin:
+    """Return ``own``, or the origin of the children because of which these dead-lettered workflows have failed."""
+    origin, tasks = own, examples[:MAX_EXAMPLES]
+    for _ in range(MAX_DEPTH):
+        if not (ids := tuple(task.id for task in tasks if task.kind == WORKFLOW)):
+            break
+        rows = (await service.read(Statuses(tasks[0].queue, ids), stale=True)).value
+        statuses = filter(None, (waits_of(row.status) for row in rows))
+        if not (ids := tuple(it.failed_child for it in statuses if it.failed_child)):
+            break
+        query = Tasks("", "", ids, len(ids), omit_values=True)
+        children = (await service.read(query, stale=True)).value
+        if not (tasks := [child for child in children if child.queue == children[0].queue]):
+            return own._replace(queue="")  # they are gone, or the client may not read them
+        errors = {mask_error(first_line(task.err)) for task in tasks}
+        since = min(own.since, *[task.modified for task in tasks])
+        origin = _Origin(work_queue_of(tasks[0].queue), "failed", errors, since)
+    return origin
 
 
 def _remedy(cause: _Cause, queue: str, selector: str, command: str = "raftq requeue") -> str:
@@ -224,7 +296,8 @@ async def _failed_problem(
         reason_code_of(task.optional) == "needs_fork" for task in examples
     )
     since = min(it.first for it in group.failures)
-    cause = deployments.cause_of(failure.origin, since)
+    own = _Origin(failure.origin, "failed", {it.error for it in group.failures}, since)
+    cause = await deployments.cause_of(service, await _origin_of(service, own, examples), since)
     command = "raftq fork" if needs_fork else "raftq requeue"
     return Problem(
         kind="tasks_failed",
@@ -261,7 +334,9 @@ async def _retried_problem(
     if group.reason_code == "step_failed":  # the node does not count the steps that succeed
         subject, succeeded = "Steps of workflows", ""
     # With the start of the second, a worker that started just before the first failure could seem to have come after it.
-    cause = deployments.cause_of(queue.name, queue.since + _REST_OF_SECOND_MS)
+    began_at = queue.since + _REST_OF_SECOND_MS
+    origin = _Origin(queue.name, "retried", {it.error for it in group.failures}, queue.since)
+    cause = await deployments.cause_of(service, origin, began_at)
     return Problem(
         kind="tasks_retrying",
         what=f"{subject} in {queue.name} are failing",
