@@ -97,6 +97,19 @@ async def test_message_keeps_body_and_attributes(sqs):
     assert again["Attributes"]["ApproximateReceiveCount"] == "2"
 
 
+async def test_receipt_handle_is_standard_base64(sqs):
+    """amazon-sqs-extended-client 1.0.1 puts a prefix before a handle, and cuts it off at the last "-"."""
+    url = await sqs.create("jobs")
+    handles = ""
+    while not re.search("[-_+/]", handles):  # until a character in which the alphabets differ
+        sqs.node.pass_time(1_237)
+        await sqs.send_message(QueueUrl=url, MessageBody="a")
+        (message,) = await sqs.receive(url)
+        handles += message["ReceiptHandle"]
+        await sqs.delete_message(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"])
+    assert not re.search("[-_]", handles)
+
+
 async def test_receipt_handle_outlives_visibility_changes(sqs):
     url = await sqs.create("jobs")
     await sqs.send_message(QueueUrl=url, MessageBody="a")

@@ -1,7 +1,7 @@
 """The SQS dialect in raw requests: what particular clients send, errors, and a cluster that cannot serve."""
 
 import re
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, b64encode
 from hashlib import md5
 from itertools import product
 from uuid import UUID
@@ -326,11 +326,11 @@ async def test_token_cannot_reach_other_queue_through_dialect(tmp_path):
         assert (await ask(peer, "CreateQueue", {"QueueName": "mine"}, *team)).status == 200
         await ask(peer, "SendMessage", SEND, admin)
         (message,) = (await ask(peer, "ReceiveMessage", QUEUE, admin)).document()["Messages"]
-        receipt = msgspec.msgpack.decode(urlsafe_b64decode(message["ReceiptHandle"]))
+        receipt = msgspec.msgpack.decode(b64decode(message["ReceiptHandle"]))
         forged = ["/sqs/mine" if field == "/sqs/jobs" else field for field in receipt]
         request = {
             "QueueUrl": "mine",
-            "ReceiptHandle": urlsafe_b64encode(msgspec.msgpack.encode(forged)).decode(),
+            "ReceiptHandle": b64encode(msgspec.msgpack.encode(forged)).decode(),
         }
         for timeout in (0, 1):
             answer = await ask(
@@ -355,7 +355,7 @@ async def test_change_visibility_cannot_release_task_that_is_not_in_flight(tmp_p
         reader = ("Authorization", f"Bearer {secret_of('admin')}")
         created = (await peer.ask("GET", f"/v1/tasks/{id_}", reader)).document()["created"]
         receipt = (id_, created, 0, 0, 0, "me", "/sqs/jobs", "0" * 32)
-        handle = urlsafe_b64encode(msgspec.msgpack.encode(receipt)).decode()
+        handle = b64encode(msgspec.msgpack.encode(receipt)).decode()
         request = QUEUE | {"ReceiptHandle": handle, "VisibilityTimeout": 0}
         answer = await ask(peer, "ChangeMessageVisibility", request, consumer)
         assert answer.status == 200  # the handle is well formed, and counts as a repeated release

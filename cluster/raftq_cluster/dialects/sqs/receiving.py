@@ -6,7 +6,7 @@ latest one if the task has not been claimed again.
 """
 
 import asyncio
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Iterable, Sequence
 from hashlib import sha256
 from secrets import token_hex
@@ -140,7 +140,8 @@ def _message_of(call: Call, queue: Queue, row: TaskRow, request: Receive, key: s
     )
     message: Reply = {
         "MessageId": row.id,
-        "ReceiptHandle": urlsafe_b64encode(msgspec.msgpack.encode(receipt)).decode(),
+        # Standard base64, because AWS's extended client cuts a handle at its last "-".
+        "ReceiptHandle": b64encode(msgspec.msgpack.encode(receipt)).decode(),
         "MD5OfBody": fmt.checksum(body.encode()),
         "Body": body,
     }
@@ -280,7 +281,7 @@ def _receipt_of(queue: Queue, entry: Settle) -> _Receipt:
     if not entry.receipt_handle:
         raise missing("ReceiptHandle")
     try:
-        packed = urlsafe_b64decode(entry.receipt_handle[:_MAX_HANDLE_CHARS])
+        packed = b64decode(entry.receipt_handle[:_MAX_HANDLE_CHARS])
         receipt = msgspec.msgpack.decode(packed, type=_Receipt)
         check_id(receipt.id)
         check_claimant(receipt.claimant)
