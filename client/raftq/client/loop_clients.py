@@ -2,22 +2,29 @@
 
 Its concurrent calls then share writes without crossing threads. asyncio has no hook for the end of a loop, but
 ``asyncio.run`` closes asynchronous generators, so one of these holds the client. A task would do too, but would hang a
-program that waits for all tasks. If a loop is closed without that step, the next new loop drops its client.
+program that waits for all tasks.
+
+A client refers to its loop, so only the loop may keep that generator alive, which it does with a timer. The client is
+then also freed if the loop is closed without that step, or is dropped without being closed.
 """
 
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from contextvars import Context
 from typing import Final, TypeAlias
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize, ref
 
 from raftq.client.async_client import AsyncClient
 
 # So many calls of a loop use the background thread, so that a program with a loop for each request does not reconnect.
 FIRST_CALLS: Final = 16
+_NEVER_S: Final = 10 * 365 * 86_400
 
 _Loop: TypeAlias = asyncio.AbstractEventLoop
+_Holder: TypeAlias = AsyncGenerator[None, None]
+_Clients: TypeAlias = WeakKeyDictionary[_Loop, tuple[ref[AsyncClient], ref[_Holder]]]
 
 
 class LoopClients:
@@ -26,37 +33,45 @@ class LoopClients:
     def __init__(self, open_client: Callable[[], AsyncClient]) -> None:
         self._open_client = open_client
         self._calls = WeakKeyDictionary[_Loop, int]()
-        self._clients: dict[_Loop, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
+        self._clients: _Clients = WeakKeyDictionary()
+        finalize(self, _close_all, self._clients).atexit = False
 
     async def get(self, claimant: str) -> AsyncClient | None:
         """Return the client of the running loop, or None for its first calls."""
         loop = asyncio.get_running_loop()
         if found := self._clients.get(loop):
-            return found[0]
+            return found[0]()
         self._calls[loop] = self._calls.get(loop, 0) + 1
         if self._calls[loop] <= FIRST_CALLS:
             return None
-        for closed in [other for other in list(self._clients) if other.is_closed()]:
-            self._clients.pop(closed, None)
+        del self._calls[loop]
         client = self._open_client()
         client.claimant = claimant
-        holder = self._hold(loop, client)
-        self._clients[loop] = client, holder
+        holder = _hold(self._clients, client, lambda: holder)
+        self._clients[loop] = ref(client), ref(holder)
         await anext(holder)
         return client
 
     def close(self) -> None:
         """Have each loop close its client when it next runs."""
-        for loop, (client, _) in list(self._clients.items()):
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(lambda it: asyncio.create_task(it.close()), client)
+        _close_all(self._clients)
 
-    async def _hold(self, loop: _Loop, client: AsyncClient) -> AsyncGenerator[None, None]:
-        pid = os.getpid()
-        try:
-            yield
-        finally:
-            self._clients.pop(loop, None)
-            self._calls.pop(loop, None)
-            if os.getpid() == pid:  # a forked child shares the parent's sockets
-                await client.close()
+
+def _close_all(clients: _Clients) -> None:
+    for loop, (_, reference) in list(clients.items()):
+        if (holder := reference()) is not None:
+            clients.pop(loop, None)  # a generator cannot be closed twice at once
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(lambda it: asyncio.ensure_future(it.aclose()), holder)
+
+
+async def _hold(clients: _Clients, client: AsyncClient, itself: Callable[[], _Holder]) -> _Holder:
+    pid, loop = os.getpid(), asyncio.get_running_loop()
+    timer = loop.call_later(_NEVER_S, itself, context=Context())  # keeps this generator alive
+    try:
+        yield
+    finally:
+        timer.cancel()
+        clients.pop(loop, None)
+        if os.getpid() == pid:  # a forked child shares the parent's sockets
+            await client.close()

@@ -165,6 +165,29 @@ async def test_acall_frees_client_of_loop_that_was_closed_without_shutdown(clien
     assert own() is None
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
+async def test_acall_frees_loop_that_was_dropped_without_close(client):
+    def use() -> list[weakref.ref[object]]:
+        loop = asyncio.new_event_loop()
+        return [weakref.ref(loop), weakref.ref(loop.run_until_complete(own_client(client)))]
+
+    references = await asyncio.to_thread(use)
+    for _ in range(2):  # the finalizers run in the first round
+        gc.collect()
+    assert [reference() for reference in references] == [None, None]
+
+
+@pytest.mark.slow
+async def test_acall_closes_own_client_of_client_that_was_dropped(node, monkeypatch):
+    monkeypatch.setattr(loop_clients, "FIRST_CALLS", 0)
+    own = await own_client(raftq.Client(node.url))
+    gc.collect()
+    await settle()
+    with pytest.raises(raftq.MisuseError, match="closed"):
+        await own.time()
+
+
 async def test_acall_keeps_url_after_environment_has_changed(node, monkeypatch):
     monkeypatch.setattr(loop_clients, "FIRST_CALLS", 0)
     monkeypatch.setenv("RAFTQ_URL", node.url)
