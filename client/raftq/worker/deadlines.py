@@ -13,10 +13,9 @@ import mmap
 import struct
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import msgpack
@@ -46,8 +45,6 @@ class Limit(NamedTuple):
 @dataclass(slots=True)
 class _Watch:
     row: int  # 0 if it has none, or no longer
-    # Its running calls of ``asyncio.to_thread``.
-    threads: set[Future[Any]] = field(default_factory=set)
 
 
 _current_watch: Final = ContextVar[_Watch | None]("raftq_watch", default=None)
@@ -102,7 +99,7 @@ class Deadlines:
         return [msgpack.decode(limit, type=Limit) for limit in overruns]
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Make the tasks and threads that a coroutine starts on this loop count as part of it."""
+        """Make the tasks that a coroutine starts on this loop count as part of it."""
 
         def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> Any:
             context = options.get("context")
@@ -110,7 +107,6 @@ class Deadlines:
             return asyncio.Task(_Marked(self, watch, work) if watch else work, loop=loop, **options)
 
         loop.set_task_factory(new_task)
-        loop.set_default_executor(_Executor(thread_name_prefix="asyncio"))
 
     def call_in_thread(
         self, limit: Limit, function: Callable[..., Any], /, *args: Any, **kwargs: Any
@@ -125,16 +121,10 @@ class Deadlines:
             return self.execute(watch, function, *args)
 
     async def call_async(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
-        """Await an ``async def`` under a deadline. If it is cancelled, wait for its threads, which cannot be."""
+        """Await an ``async def`` under a deadline."""
         with self._watching(limit) as watch:
             _current_watch.set(watch)
-            try:
-                return await _Marked(self, watch, function(*args))
-            finally:
-                if watch.threads and (task := asyncio.current_task()) and task.cancelling():
-                    await asyncio.gather(
-                        *map(asyncio.wrap_future, [*watch.threads]), return_exceptions=True
-                    )
+            return await _Marked(self, watch, function(*args))
 
     def execute(self, watch: _Watch, function: Callable[..., Any], *args: Any) -> Any:
         """Call a function, and mark the row of ``watch`` meanwhile."""
@@ -184,12 +174,3 @@ class _Marked(Coroutine[Any, Any, Any]):
 
     def __getattr__(self, name: str) -> Any:  # asyncio and anyio inspect a task's coroutine
         return getattr(self._work, name)
-
-
-class _Executor(ThreadPoolExecutor):
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future = super().submit(function, *args, **kwargs)
-        if (watch := _current_watch.get()) is not None:
-            watch.threads.add(future)
-            future.add_done_callback(watch.threads.discard)
-        return future

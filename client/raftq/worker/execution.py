@@ -36,6 +36,7 @@ from raftq.errors import DependencyError, Overloaded
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Task
 from raftq.transport.clock import Clock
+from raftq.worker.attempt_threads import AttemptThreads
 from raftq.worker.commits import Committer
 from raftq.worker.completions import Completion, Replacement, postpone, release
 from raftq.worker.contexts import TaskContexts
@@ -127,6 +128,7 @@ class TaskRun:
         self._handler = self._config.handler
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
+        self._attempt: AttemptThreads | None = None
         self._interrupted_by: _Interruption | None = None
         self._is_stuck = False  # it still runs STUCK_S after its interruption
         self._timer: asyncio.Future[None] | None = None  # for the timeout
@@ -227,6 +229,7 @@ class TaskRun:
         self._handler = function
         self._interrupted_by = None
         self._is_stuck = False
+        self._attempt = AttemptThreads()
         context = self.lease.context
         if not function.is_async:
             self._call = InterruptibleCall()
@@ -251,6 +254,7 @@ class TaskRun:
                 context.task,
                 second_argument,
                 run_interruptibly=self.lease.channel.call,  # unused for an ``async def``
+                attempt=self._attempt,
                 variables=self._context_vars,
                 name=f"{context.task.queue} {context.task.id}",
             )
@@ -296,7 +300,8 @@ class TaskRun:
         """Interrupt a running handler, but only once: a second exception could abort its ``finally`` block."""
         if self._work is None or self._work.done() or self._interrupted_by:
             return
-        self._interrupted_by = cause
+        assert self._attempt is not None
+        self._interrupted_by, self._attempt.is_interrupted = cause, True
         self.lease.channel.stop()  # the handler's flag for any interruption, despite its name
         if self._handler.is_async:
             self._work.cancel(reason)
@@ -486,7 +491,22 @@ class TaskRun:
             self._log.committed(completion, took_s)
         if completion.stop_worker:
             self._services.on_stop(None)
-        self._finalize()
+        if (callback := self.lease.channel.after_commit) is None:
+            self._finalize()
+        else:
+            call = partial(callback, completion.kind, completion.error)
+            self._wait_for(self._call_after_commit(call), self._finalize)
+
+    async def _call_after_commit(self, call: Callable[[], None]) -> None:
+        try:
+            await self._services.threads.start(call, self._context_vars.copy())
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - the outcome is stored, and stays as it is
+            self._log(
+                logging.ERROR,
+                "a call after the end of task %s failed: %r",
+                self.lease.task.id,
+                error,
+            )
 
     def _on_commit_error(self, completion: Completion, error: Exception) -> None:
         """Choose the next step after a failed commit. If a queue is full, the task is released to run again later."""

@@ -19,6 +19,7 @@ from msgspec import UNSET
 
 from raftq.errors import DependencyError
 from raftq.model.tasks import Modification, Task
+from raftq.worker.attempt_threads import AttemptThreads
 from raftq.worker.interrupts import call_directly
 from raftq.worker.signatures import signature_of
 from raftq.worker.streams import StreamWriter
@@ -43,6 +44,7 @@ class HandlerChannel:
         "_task",
         "_waiting",
         "_wake_writer",
+        "after_commit",
         "call",
         "has_progressed",
         "latest_status",
@@ -63,6 +65,8 @@ class HandlerChannel:
         # For handlers that raftq itself provides, such as the one that runs jobs.
         self.on_id_conflict: HandlerFunction | None = None
         """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist."""
+        self.after_commit: Callable[[Any, BaseException | None], None] | None = None
+        """Called in a thread with the kind and the error of the ``Completion`` that is stored. The run ends after it."""
         self.call: Callable[..., Any] = call_directly
         """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
 
@@ -208,6 +212,7 @@ class HandlerFunction:
         threads: DaemonThreads,
         *arguments: object,
         run_interruptibly: Callable[..., Any] = call_directly,
+        attempt: AttemptThreads | None = None,
         variables: contextvars.Context | None = None,
         name: str = "",
     ) -> "asyncio.Future[Any]":
@@ -217,22 +222,25 @@ class HandlerFunction:
             threads: where a ``def`` function runs.
             arguments: the task, and the :class:`Context` or the error of the commit.
             run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``HandlerChannel.call``.
+            attempt: keeps the future pending after a failure, while other threads still work for the function.
             variables: the context variables with which the function runs.
             name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """
-        passed = arguments[: self.arguments]
+        passed, attempt = arguments[: self.arguments], attempt or AttemptThreads()
         if self.is_async:
-            work = _catch_system_exit(self.function(*passed))
+            work = _catch_system_exit(attempt, self.function(*passed))
             return threads.loop.create_task(work, name=name or None, context=variables)
         if self.uses_context_call:  # the function itself chooses what can be interrupted
-            return threads.start(lambda: self.function(*passed), variables, name)
-        return threads.start(lambda: run_interruptibly(self.function, *passed), variables, name)
+            return threads.start(lambda: attempt.call(self.function, *passed), variables, name)
+        return threads.start(
+            lambda: attempt.call(run_interruptibly, self.function, *passed), variables, name
+        )
 
 
-async def _catch_system_exit(work: Awaitable[Any]) -> Any:
+async def _catch_system_exit(attempt: AttemptThreads, work: Awaitable[Any]) -> Any:
     """Turn ``sys.exit()`` in a handler into an ordinary failure. Otherwise it would stop the event loop."""
     try:
-        return await work
+        return await attempt.await_(work)
     except SystemExit as error:
         raise RuntimeError(f"the handler raised {error!r}") from error
 

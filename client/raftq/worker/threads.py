@@ -25,6 +25,8 @@ _QueuedCall: TypeAlias = tuple[_Call, asyncio.Future[Any], str]  # function, fut
 # A call's future, and what the call has returned or raised.
 _Result: TypeAlias = tuple[asyncio.Future[Any], object, BaseException | None]
 _pools: Final[set["DaemonThreads"]] = set()  # of all event loops, until they are stopped
+# True, but not ``True``. A thread that a handler starts inherits this value, and so differs from one with ``daemon=True``.
+_DAEMON: Final[Any] = 1
 
 
 async def wait_for_threads(timeout_s: float) -> bool:
@@ -101,7 +103,7 @@ class DaemonThreads:
             self._idle_count -= 1
             self._wakeups.put(True)
         else:
-            thread = threading.Thread(target=self._work, name=_IDLE_NAME, daemon=True)
+            thread = threading.Thread(target=self._work, name=_IDLE_NAME, daemon=_DAEMON)
             try:
                 thread.start()
             except RuntimeError:

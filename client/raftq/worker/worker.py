@@ -35,6 +35,7 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_s
+from raftq.worker.attempt_threads import watch_threads
 from raftq.worker.blocked_loop import FallbackRenewer
 from raftq.worker.child_processes import ChildProcesses
 from raftq.worker.claims import Claims
@@ -311,6 +312,7 @@ class Worker:
             else:
                 client = await stack.enter_async_context(_open_client(source))
             stack.enter_context(self.cleanups)
+            watch_threads()
             threads = DaemonThreads()
             stack.callback(threads.stop)
             services = self._control.services = self._create_services(client, threads)

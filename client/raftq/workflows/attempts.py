@@ -21,6 +21,7 @@ from raftq.jobs.serialization.stored_errors import store_error
 from raftq.jobs.streams import encode_chunk
 from raftq.transport.backoff import Backoff
 from raftq.wire.journal import entries as wire
+from raftq.worker.attempt_threads import AttemptThreads
 from raftq.worker.contexts import running_task
 from raftq.worker.deadlines import Limit
 from raftq.worker.error_text import headline
@@ -154,6 +155,7 @@ class Attempt:
         self._step: StepCall = command.action
         self._on_end: Callable[[wire.Event], None] | None = on_end
         self._call: InterruptibleCall | None = None  # while a thread runs the function
+        self._threads = AttemptThreads()
         self._state: _StepState | None = None
         self._is_stopped = self.is_workflow_cancelled = False
         self._interruption: BaseException | None = None
@@ -181,7 +183,7 @@ class Attempt:
     def _interrupt(self, reason: BaseException) -> None:
         if self._interruption is not None or self.work.done():
             return
-        self._interruption = reason
+        self._interruption, self._threads.is_interrupted = reason, True
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(STUCK_S, self._abandon, reason)
@@ -243,7 +245,7 @@ class Attempt:
         )
         call = self._call_async if self._step.is_async else self._call_in_thread
         try:
-            result = await (
+            result = await self._threads.await_(
                 self._deadlines.call_async(self._limit, call) if self._deadlines else call()
             )
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event

@@ -1,0 +1,146 @@
+"""A retry never overlaps with a thread that has outlived its attempt, whichever library started it."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
+
+import anyio.to_thread
+import pytest
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+
+from raftq.testing.clock import settle
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("waiting_threads")]
+
+
+class Card:
+    """A charge that lasts until the test ends it."""
+
+    def __init__(self, pool: ThreadPoolExecutor) -> None:
+        self.pool = pool
+        self.charges = 0
+        self.may_end = threading.Event()
+
+    def charge(self) -> None:
+        self.charges += 1
+        self.may_end.wait(WAIT_TIMEOUT_S)
+
+
+@pytest.fixture
+def card() -> Iterator[Card]:
+    with ThreadPoolExecutor() as pool:
+        made = Card(pool)
+        yield made
+        made.may_end.set()
+
+
+async def with_asyncio(card: Card) -> None:
+    await asyncio.to_thread(card.charge)
+
+
+async def with_anyio(card: Card) -> None:
+    await anyio.to_thread.run_sync(card.charge)
+
+
+async def with_own_pool(card: Card) -> None:
+    await asyncio.get_running_loop().run_in_executor(card.pool, card.charge)
+
+
+async def with_own_thread(card: Card) -> None:
+    threading.Thread(target=card.charge).start()
+    await asyncio.Event().wait()
+
+
+async def with_swallowed_cancellation(card: Card) -> None:
+    with suppress(asyncio.CancelledError):
+        await with_anyio(card)
+
+
+async def with_own_timeout(card: Card) -> None:
+    charging = asyncio.ensure_future(with_anyio(card))
+    await until(lambda: card.charges)
+    await asyncio.wait_for(charging, 0)
+
+
+def polling_own_pool(card: Card) -> None:
+    future = card.pool.submit(card.charge)
+    while not wait([future], 0.001).done:
+        pass
+
+
+def polling_own_thread(card: Card) -> None:
+    thread = threading.Thread(target=card.charge)
+    thread.start()
+    while not card.may_end.wait(0.001):
+        pass
+
+
+@pytest.mark.parametrize(
+    "pay",
+    [with_asyncio, with_anyio, with_own_pool, with_own_thread, with_swallowed_cancellation,
+     with_own_timeout, polling_own_pool, polling_own_thread],
+)  # fmt: skip
+async def test_worker_holds_job_until_its_threads_have_ended(
+    app, client, clock, card, pay: Callable
+):
+    async def pay_async() -> None:
+        await pay(card)
+
+    function = pay_async if asyncio.iscoroutinefunction(pay) else lambda: pay(card)
+    job = app.job(name="pay", timeout="1s", attempts=2, backoff="1h")(function)
+    worker = app.worker(client=client)
+    async with serving(worker):
+        handle = await job.aenqueue()
+        await until(lambda: card.charges)
+        await clock.advance(2_000)
+        await handle.astatus()
+        await settle()
+        assert (await handle.astatus()).state == "running"
+        card.may_end.set()
+        await until(lambda: worker.stats.retried)
+
+
+@pytest.mark.parametrize("is_timeout", [False, True])
+async def test_worker_does_not_wait_for_threads_of_others(app, client, clock, card, is_timeout):
+    @app.job(timeout="1s", backoff="1h")
+    async def fail() -> None:
+        await anyio.to_thread.run_sync(int)  # these leave idle threads
+        await asyncio.get_running_loop().run_in_executor(card.pool, int)
+        threading.Thread(target=card.charge, daemon=True).start()  # as for a library's metrics
+        await asyncio.Event().wait() if is_timeout else 1 / 0
+
+    other = asyncio.ensure_future(with_anyio(card))
+    worker = app.worker(client=client)
+    async with serving(worker):
+        await fail.aenqueue()
+        await until(lambda: card.charges == 2)
+        await clock.advance(2_000)
+        await until(lambda: worker.stats.retried)
+        assert not other.done()
+    card.may_end.set()
+    await other
+
+
+async def test_worker_holds_step_until_its_threads_have_ended(app, client, clock, card):
+    failed = asyncio.Event()
+
+    async def pay() -> None:
+        try:
+            await with_own_timeout(card)
+        finally:
+            failed.set()
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.options(attempts=1).step(pay)
+
+    worker = app.worker(client=client)
+    async with serving(worker):
+        handle = await order.aenqueue()
+        await failed.wait()
+        await clock.advance(2_000)
+        assert (await handle.astatus()).state == "running"
+        card.may_end.set()
+        await until(lambda: worker.stats.moved)
