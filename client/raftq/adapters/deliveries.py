@@ -2,12 +2,16 @@
 
 As in AMQP, each delivery (one claim of a task) has a tag, and is settled by deleting, releasing or dead-lettering its
 task. This module is independent of any particular library, and runs in the client's event loop.
+
+The application's code can block that loop at any moment: an ``async def`` task of Taskiq, or any task under gevent. So
+a thread renews the leases meanwhile, also those of tasks whose settlement has not been sent yet. It cannot know the
+tasks of a claim whose response is still unread, so :meth:`Deliveries.hold_claimed` checks that these are still held.
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
@@ -16,6 +20,7 @@ from raftq.model.tasks import Change, Modification, Target, Task, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.wire.names import dead_letter_queue
+from raftq.worker.blocked_loop import FallbackRenewer
 from raftq.worker.commits import Committer
 from raftq.worker.leases import Lease, LeaseRenewer
 from raftq.worker.stats import WorkerStats
@@ -23,31 +28,61 @@ from raftq.worker.stats import WorkerStats
 RETRY_BACKOFF: Final = Backoff(1.0, 600.0)
 # How long close() waits for pending settlements; after that, the leases just expire.
 CLOSE_TIMEOUT_S: Final = 5.0
+_BLOCKED_ADVICE: Final = (
+    "The other tasks of this process wait for it, so run blocking code in threads or processes"
+)
 
 _log = logging.getLogger("raftq.adapters")
 
 
 class Deliveries:
-    """The tasks that one consumer has claimed and not yet settled."""
+    """The tasks that one consumer has claimed and not yet settled.
 
-    def __init__(self, client: AsyncClient, lease_s: float) -> None:
+    ``open_client`` returns another client of the same cluster, for the thread.
+    """
+
+    def __init__(
+        self, client: AsyncClient, lease_s: float, open_client: Callable[[], AsyncClient]
+    ) -> None:
+        def open_as_claimant() -> AsyncClient:
+            second = open_client()
+            second.claimant = client.claimant
+            return second
+
         self._commits = Committer(client, client.clock, WorkerStats())
         self._leases = LeaseRenewer(client, lease_s, client.clock, WorkerStats())
         self._held: dict[str, Lease] = {}
-        self._settling: set[asyncio.Task[None]] = set()
+        self._settling: dict[str, asyncio.Task[None]] = {}  # by tag
         self._renewing = asyncio.create_task(self._leases.run())
+        fallback = FallbackRenewer(self._leases, lease_s, open_as_claimant, _BLOCKED_ADVICE)
+        self._renewing.add_done_callback(lambda _: fallback.stop())
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def hold(self, task: Task) -> str:
-        """Start renewing the lease of a task that was just claimed, and return the tag of this delivery.
+    async def hold_claimed(self, tasks: Sequence[Task], sent_s: float) -> dict[str, Task]:
+        """Hold the tasks of a claim that was sent at this monotonic time. Return those that are not lost, by tag.
+
+        The leases may have begun at any time since then. If they may be half over, this waits for their renewal.
+        """
+        claimed = {self.hold(task, sent_s): task for task in tasks}
+        for tag in list(claimed):
+            lease = self._held[tag]
+            await self._leases.wait_unless_fresh(lease)
+            if lease.end_reason:
+                self._leases.drop(lease)
+                del self._held[tag], claimed[tag]
+        return claimed
+
+    def hold(self, task: Task, claimed_s: float | None = None) -> str:
+        """Start renewing the lease of a task that was claimed at that time or just now, and return the delivery's tag.
 
         The tag includes the task's version. So if the task is delivered again, a late acknowledgement of the first
         delivery cannot settle the second one.
         """
         tag = f"{task.id}@{task.version}"
-        self._held[tag] = self._leases.hold(task)
+        lease = self._held[tag] = self._leases.hold(task, claimed_s)
+        lease.is_commit_repeatable = True
         return tag
 
     def __contains__(self, tag: str) -> bool:
@@ -58,10 +93,9 @@ class Deliveries:
         self._settle(tag, None)
 
     async def finish_and_wait(self, tag: str) -> None:
-        """Like :meth:`finish`, but wait for the deletion that this call starts. A failure is only logged."""
-        settling = self._settle(tag, None)
-        if settling is not None:
-            await asyncio.wait({settling})  # the deletion continues if the caller is cancelled
+        """Like :meth:`finish`, but wait until the task is settled. A failure is only logged."""
+        self.finish(tag)
+        await self.wait_settled([tag])
 
     def release(self, tag: str, delay: Duration = 0, *, was_started: bool = True) -> None:
         """Release the task. If work on it never began and this was its first claim, the claim is not counted."""
@@ -92,42 +126,44 @@ class Deliveries:
 
         self._settle(tag, change)
 
-    async def wait_settled(self) -> None:
-        """Wait until all pending settlements are done."""
-        while self._settling:
-            await asyncio.wait(self._settling)
+    async def wait_settled(self, tags: Iterable[str] | None = None) -> None:
+        """Wait for the pending settlements of these deliveries, or of all. They continue if the caller is cancelled."""
+        tags = self._settling if tags is None else tags
+        if pending := [self._settling[tag] for tag in tags if tag in self._settling]:
+            await asyncio.wait(pending)
 
     async def close(self) -> None:
         """Release all held tasks, and stop renewing leases."""
         for tag in list(self._held):
             self.release(tag)
         if self._settling:
-            await asyncio.wait(self._settling, timeout=CLOSE_TIMEOUT_S)
-        for background in (*self._settling, self._renewing):
+            await asyncio.wait(self._settling.values(), timeout=CLOSE_TIMEOUT_S)
+        for background in (*self._settling.values(), self._renewing):
             background.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._renewing
 
-    def _settle(
-        self, tag: str, change: Callable[[Task], Change] | None
-    ) -> "asyncio.Task[None] | None":
-        """Start committing a delivery in the background. Return the asyncio task, or None if it was settled before."""
-        lease = self._held.pop(tag, None)
-        if lease is None:
-            return None
-        settling = asyncio.create_task(self._commit(lease, change))
-        self._settling.add(settling)
-        settling.add_done_callback(self._settling.discard)
-        return settling
+    def _settle(self, tag: str, change: Callable[[Task], Change] | None) -> None:
+        """Start committing a delivery in the background, unless it was settled before."""
+        if (lease := self._held.pop(tag, None)) is not None:
+            self._settling[tag] = asyncio.create_task(self._commit(lease, change))
+            self._settling[tag].add_done_callback(lambda _: self._settling.pop(tag, None))
 
     async def _commit(self, lease: Lease, change: Callable[[Task], Change] | None) -> None:
         """Stop renewing a task, then apply ``change`` to its latest version. Without ``change``, delete the task."""
-        await self._leases.freeze(lease)
-        task = lease.task
-        parts = Modification(changes=[change(task)]) if change else Target(task.id, task.version)
         outcome = asyncio.Queue[Exception | None]()
-        self._commits.submit(parts, outcome.put_nowait)
-        error = await outcome.get()
+        await self._leases.freeze(lease)
+        while True:
+            task = lease.task
+            parts = (
+                Modification(changes=[change(task)]) if change else Target(task.id, task.version)
+            )
+            self._commits.submit(parts, outcome.put_nowait)
+            if not isinstance(error := await outcome.get(), DependencyError):
+                break
+            await self._leases.freeze(lease)
+            if lease.task.version == task.version:  # otherwise the thread has renewed the task
+                break
         self._leases.drop(lease)
         if isinstance(error, DependencyError):
             _log.warning(

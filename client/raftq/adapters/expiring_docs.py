@@ -17,7 +17,8 @@ from raftq.wire.docs import DocsRequest
 CLAIMANT: Final = "expiring-docs"
 MAX_IDS: Final = 500  # doc ids to read in one request
 REPLACED_S: Final = 60  # how long a replaced value is kept for readers that follow all changes
-REPLACED_PAGE: Final = 16  # few enough for one response, even if they are large
+KEPT_REPLACED: Final = 50  # after so many writes of a doc, all but that many replaced values go
+MAX_WRITTEN: Final = 1_000  # ids of docs that are remembered to exist
 
 
 class ExpiringDocs:
@@ -27,6 +28,7 @@ class ExpiringDocs:
         self.namespace = f"{path}/gc=0" if lifetime_ms else path
         self.lifetime_ms = lifetime_ms
         self._replaced = f"{path}/replaced/gc=0"
+        self._written: set[str] = set()
 
     def new(self, id_: str, value: object, *, key: str = "", secondary_key: str = "") -> DocInsert:
         """Return the insert for a new doc. Without ``key``, the doc's id is its key, so it has a lease of its own."""
@@ -56,18 +58,12 @@ class ExpiringDocs:
         return (await calls_of(client).reply("docs", request, DocList, wait_s)).docs
 
     async def replaced(self, client: AsyncClient, doc: Doc, after: int) -> list[Any]:
-        """Return the values that a doc has had since the version ``after``, as far as ``keeps_old`` has kept them."""
-        values: list[Any] = []
-        while after + 1 < doc.version:
-            start, end = _version_key(doc.id, after + 1), _version_key(doc.id, doc.version)
-            page = await client.docs(
-                self._replaced, key_start=start, key_end=end, limit=REPLACED_PAGE
-            )
-            values += [
-                old.value for old in page if old.created >= doc.created
-            ]  # not of a deleted doc
-            after = int(page[-1].key.split()[1]) if page else doc.version
-        return values
+        """Return the values that a doc has had since the version ``after``, as far as they are kept."""
+        if after + 1 >= doc.version:
+            return []
+        start, end = _version_key(doc.id, after + 1), _version_key(doc.id, doc.version)
+        docs = await client.docs(self._replaced, key_start=start, key_end=end, limit=MAX_IDS)
+        return [old.value for old in docs if old.created >= doc.created]  # not of a deleted doc
 
     async def write(
         self,
@@ -76,30 +72,52 @@ class ExpiringDocs:
         change: Callable[[Any], Any],
         inserts: Sequence[Insert] = (),
         *,
-        keeps_old: bool = False,
+        to_keep: Callable[[Any], Any] | None = None,
     ) -> None:
         """Replace a value with ``change(old)``, and retry on conflicts. ``old`` is None if there is no value yet.
 
-        ``change`` is first called with None, before anything is read, and again after each conflict. As soon as it
-        returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically with the value. They
+        ``change`` may be called with None before anything is read, and is called again after each conflict. As soon as
+        it returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically with the value. They
         must have no ids, because a conflict of theirs would be retried forever. If you repeat the call after an unknown
-        outcome, ``change`` and ``inserts`` may be applied twice. ``keeps_old`` is for :meth:`replaced`.
+        outcome, ``change`` and ``inserts`` may be applied twice.
+
+        Unless it is None, ``to_keep(old)`` is kept for :meth:`replaced`. It must be small.
         """
-        doc: Doc | None = None
+        doc = await self._doc(client, id_) if id_ in self._written else None
+        if len(self._written) >= MAX_WRITTEN:
+            self._written.clear()
+        self._written.add(id_)  # a refused insert costs the node a request, and memory for its key
         while (value := change(None if doc is None else doc.value)) is not None:
             if doc is None:
                 new, changes = [self.new(id_, value)], []
             else:
-                key = _version_key(id_, doc.version)
-                new = [DocInsert(self._replaced, key, doc.value, lease=REPLACED_S)] * keeps_old
+                key, kept = _version_key(id_, doc.version), to_keep and to_keep(doc.value)
+                new = (
+                    [] if kept is None else [DocInsert(self._replaced, key, kept, lease=REPLACED_S)]
+                )
+                if to_keep and doc.version % KEPT_REPLACED == 0:
+                    await self._delete_replaced(client, id_, doc.version - KEPT_REPLACED)
                 changes = [doc.change(value=value, lease=self.lifetime_ms / 1_000)]
             request = client.modify(
                 claimant=CLAIMANT, inserts=inserts, doc_inserts=new, doc_changes=changes
             )
             if await _succeeds(request):
                 return
-            docs = await client.docs(self.namespace, id=id_)
-            doc = docs[0] if docs else None
+            doc = await self._doc(client, id_)
+
+    async def _doc(self, client: AsyncClient, id_: str) -> Doc | None:
+        docs = await client.docs(self.namespace, id=id_)
+        return docs[0] if docs else None
+
+    async def _delete_replaced(self, client: AsyncClient, id_: str, before: int) -> None:
+        """Delete the replaced values before a version. If one expires meanwhile, the next call deletes the others."""
+        start, end = _version_key(id_, 0), _version_key(id_, before)
+        if before > 0 and (
+            docs := await client.docs(
+                self._replaced, key_start=start, key_end=end, limit=MAX_IDS, omit_values=True
+            )
+        ):
+            await _succeeds(client.modify(claimant=CLAIMANT, doc_deletes=docs))
 
     async def insert(self, client: AsyncClient, insert: DocInsert) -> bool:
         """Insert a doc. Return False if a doc with its id already exists."""

@@ -1,12 +1,13 @@
 """Renew leases in a thread while a handler blocks the event loop.
 
-:mod:`raftq.worker.leases` renews them at all other times.
+:mod:`raftq.worker.leases` renews them at all other times. Under gevent and eventlet, any greenlet can block that loop,
+so the thread is always one of the operating system.
 """
 
 import asyncio
 import logging
-import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,11 +15,13 @@ from msgspec.structs import replace
 from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.model.tasks import Task
+from raftq.worker import os_threads
 from raftq.worker.leases import Lease, LeaseRenewer
 
 CHECKS_PER_LEASE: Final = 8
 # The event loop renews a lease when half of it is over. After this fraction, the thread steps in.
 OVERDUE: Final = 5 / 8
+ADVICE: Final = "Write such a handler with def, or use asyncio.to_thread in it"
 
 _log = logging.getLogger("raftq.worker")
 
@@ -27,27 +30,34 @@ class FallbackRenewer:
     """A thread that watches the leases of one worker. Create it in the worker's event loop.
 
     ``open_client`` returns another client with the worker's claimant name, because the worker's own client needs the
-    blocked loop.
+    blocked loop. ``advice`` ends the warning about it.
     """
 
     def __init__(
-        self, leases: LeaseRenewer, lease_s: float, open_client: Callable[[], AsyncClient]
+        self,
+        leases: LeaseRenewer,
+        lease_s: float,
+        open_client: Callable[[], AsyncClient],
+        advice: str = ADVICE,
     ) -> None:
         self._leases = leases
         self._lease_s = lease_s
         self._open_client = open_client
-        self._stopped = threading.Event()
+        self._advice = advice
+        self._running = os_threads.new_lock()  # held until ``stop``
+        self._running.acquire()
         self._loop = asyncio.get_running_loop()
-        threading.Thread(target=self._watch, name="raftq-leases", daemon=True).start()
+        os_threads.start_daemon(self._watch, "raftq-leases")
 
     def stop(self) -> None:
         """End the thread; does not wait."""
-        self._stopped.set()
+        with suppress(RuntimeError):  # it was stopped before
+            self._running.release()
 
     def _watch(self) -> None:
         """Until stopped, renew overdue leases whenever the event loop does not respond."""
         pause_s = self._lease_s / CHECKS_PER_LEASE
-        while not self._stopped.wait(pause_s):
+        while not self._running.acquire(timeout=pause_s):
             if not self._leases.overdue(OVERDUE) or self._is_loop_responsive(pause_s / 2):
                 continue
             taken = self._leases.begin_fallback(OVERDUE)
@@ -64,8 +74,9 @@ class FallbackRenewer:
 
     def _is_loop_responsive(self, timeout_s: float) -> bool:
         """Return whether the event loop runs a callback in time. True for a closed loop, which needs no help."""
-        responded = threading.Event()
-        return not self._call_in_loop(responded.set) or responded.wait(timeout_s)
+        pending = os_threads.new_lock()
+        pending.acquire()
+        return not self._call_in_loop(pending.release) or pending.acquire(timeout=timeout_s)
 
     def _call_in_loop(self, action: Callable[[], object]) -> bool:
         try:
@@ -77,9 +88,9 @@ class FallbackRenewer:
     async def _renew(self, leases: list[Lease]) -> list[Task]:
         """Renew the leases that the worker still holds, and return the renewed tasks."""
         _log.warning(
-            "a handler blocks the event loop; a thread renews its leases meanwhile (%d). Write such a handler"
-            " with def, or use asyncio.to_thread in it",
+            "a handler blocks the event loop; a thread renews its leases meanwhile (%d). %s",
             len(leases),
+            self._advice,
         )
         async with asyncio.timeout(self._lease_s), self._open_client() as client:
             held = await _read_held_tasks(client, {lease.task.id: lease.task for lease in leases})

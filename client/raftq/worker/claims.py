@@ -14,6 +14,7 @@ from raftq.model.tasks import Task
 
 # Short, because the caller may want other queues by now. Not 0: only a claim that waits is withdrawn when cancelled.
 RETRY_WAIT_S: Final = 0.1
+READY_WAIT_S: Final = 0.001
 
 
 class _Claim(NamedTuple):
@@ -31,8 +32,12 @@ class Claims:
         self._wait_s = wait_s
         self._unresolved: _Claim | None = None
 
-    async def claim(self, queues: Sequence[str], limit: int) -> list[Task]:
+    async def claim(
+        self, queues: Sequence[str], limit: int, ready: Sequence[str] = ()
+    ) -> list[Task]:
         """Claim up to ``limit`` tasks. If the last claim's outcome is unknown, retry that one instead.
+
+        With ``ready``, which are some of the queues, claim only from those, and hardly wait.
 
         The retry is abandoned if this call is cancelled, or if the caller has dropped one of its queues.
 
@@ -41,12 +46,12 @@ class Claims:
         """
         claim, self._unresolved = self._unresolved, None
         if claim is None or not set(claim.queues) <= set(queues):
-            claim = _Claim(queues, limit)
+            claim = _Claim(ready or queues, limit)
         try:
             return await self._client.claim(
                 *claim.queues,
                 lease=self._lease_s,
-                wait=RETRY_WAIT_S if claim.key else self._wait_s,
+                wait=RETRY_WAIT_S if claim.key else READY_WAIT_S if ready else self._wait_s,
                 limit=claim.limit,
                 idempotency_key=claim.key,
             )

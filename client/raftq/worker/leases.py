@@ -41,6 +41,7 @@ from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.wire.documents import Lost
+from raftq.worker import os_threads
 from raftq.worker.alarm import Alarm
 from raftq.worker.handlers import Context, channel_of
 from raftq.worker.stats import WorkerStats
@@ -83,6 +84,7 @@ class Lease:
         "expires_at",
         "granted_s",
         "held_since",
+        "is_commit_repeatable",
         "is_frozen",
         "is_in_fallback",
         "is_in_request",
@@ -110,6 +112,8 @@ class Lease:
         self.is_frozen = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_fallback = False  # the fallback thread is renewing the lease
+        self.is_commit_repeatable = False
+        """Whether a fallback may renew the lease during its commit, which the holder then sends again."""
 
         # Set by ``ValueWrites``.
         self.written: object = UNSET  # the last value from the handler that was written or refused
@@ -179,7 +183,7 @@ class LeaseRenewer:
 
         # The fallback thread.
         self._fallback_began_s = 0.0
-        self._lock = threading.Lock()
+        self._lock = os_threads.new_lock()
         """Keeps ``begin_fallback`` from taking a lease that is being frozen, and two ``_extend`` from overlapping."""
 
         # The two loops sleep on these alarms.
@@ -222,6 +226,12 @@ class LeaseRenewer:
         with self._lock:
             lease.is_frozen = True
         while lease.is_in_request or lease.is_in_fallback:
+            self._request_done.clear()
+            await self._request_done.wait()
+
+    async def wait_unless_fresh(self, lease: Lease) -> None:
+        """If the renewal of a lease is due, wait until the lease is renewed or lost."""
+        while not lease.end_reason and lease.due_at(RENEW_LATEST) <= self._clock.monotonic():
             self._request_done.clear()
             await self._request_done.wait()
 
@@ -289,7 +299,9 @@ class LeaseRenewer:
         return [
             lease
             for lease in list(self._leases.values())
-            if not lease.is_frozen and lease.end_reason is None and lease.due_at(fraction) <= now
+            if (lease.is_commit_repeatable or not lease.is_frozen)
+            and lease.end_reason is None
+            and lease.due_at(fraction) <= now
         ]
 
     def begin_fallback(self, fraction: float) -> list[Lease]:

@@ -378,7 +378,7 @@ def test_read_results_handles_key_prefix(cluster, client, redis_server, prefix):
     app.backend.mark_as_done("a", 7)
     app.backend.set_chord_size("g", 2)
     run_import(cluster, "celery", url, "--key-prefix", prefix, "--url", "raftq://n1:7979/shop")
-    size = Chords("/shop/results", 1, "").size_doc("g", 2)
+    size = Chords("/shop/raftq-results", 1, "").size_doc("g", 2)
     ids = {doc.id for doc in client.docs(size.namespace)}
     assert ids == {app.backend.get_key_for_task("a").decode(), size.id}
 

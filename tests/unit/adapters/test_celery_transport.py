@@ -13,6 +13,7 @@ import kombu
 import msgspec
 import pytest
 from celery import Celery
+from celery.signals import task_prerun
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import DecodeError, OperationalError
 from tests.support.client.workers import lose_claim_in_outage
@@ -198,8 +199,8 @@ async def test_feed_gets_message_of_claim_whose_response_an_outage_has_lost():
     async with cluster.async_client() as client:
         await client.put("/celery/jobs", {"body": "hello", "properties": {"delivery_info": {}}})
         lose_claim_in_outage(cluster, client)
-        feed = Feed(client, 3_600, on_arrival=lambda: None)
-        feed.consume(["/celery/jobs"], Source("jobs", no_ack=False, is_transient=False))
+        feed = Feed(client, 3_600, cluster.async_client, on_arrival=lambda: None)
+        feed.consume({"/celery/jobs": ()}, Source("jobs", no_ack=False, is_transient=False))
         await cluster.clock.advance(10_000)
         await feed.close()
     assert [message["body"] for _, message in feed.inbox] == ["hello"]
@@ -456,3 +457,158 @@ def test_basic_get_with_no_ack_deletes_message(connection, client):
     assert connection.default_channel.basic_get("jobs", no_ack=True).payload == "hello"
     connection.release()
     assert client.queues() == []
+
+
+def test_ack_returns_when_message_is_deleted(connection, cluster, client):
+    Producer(connection).publish("hello", routing_key="jobs")
+    with connection.SimpleQueue("jobs") as jobs:
+        message = jobs.get(timeout=WAIT_S)
+        cluster.fail_next("modify", raftq.Unavailable("no leader"))
+        message.ack()
+        assert client.queues() == []
+
+
+def test_consumer_with_no_ack_gets_message_when_it_is_deleted(connection, cluster, client):
+    with connection.SimpleQueue("jobs", no_ack=True) as jobs:
+        jobs.put("hello")
+        cluster.fail_next("modify", raftq.Unavailable("no leader"))
+        jobs.get(timeout=WAIT_S)
+        assert client.queues() == []
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_worker_deletes_message_before_task_runs_unless_acks_late(connection, client, acks_late):
+    """With the solo pool, Celery 5.7 sends its early acknowledgement only after the task has ended."""
+    left = []
+
+    def run(message: kombu.Message) -> None:
+        task = Mock(acks_late=acks_late, request=SimpleNamespace(properties=message.properties))
+        task_prerun.send(sender=task, task=task)
+        left.append(len(client.tasks("/celery/jobs")))
+
+    run.__module__ = "celery.worker.consumer"
+    Producer(connection).publish("hello", routing_key="jobs")
+    with connection.Consumer([Queue("jobs")], on_message=run):
+        connection.drain_events(timeout=WAIT_S)
+    assert left == [acks_late]
+
+
+def test_on_readable_delivers_one_message_in_each_turn(connection):
+    received: list[kombu.Message] = []
+    for number in range(3):
+        Producer(connection).publish(number, routing_key="jobs")
+    with connection.Consumer([Queue("jobs")], on_message=received.append):
+        for count in (1, 2, 3):
+            assert select.select([connection.transport.open_wakeup_socket()], [], [], WAIT_S)[0]
+            connection.transport.on_readable(None, None)
+            assert len(received) == count
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"queue_order_strategy": "priority"}, "b2 b0 a2 a0 b9 a9"),
+        ({"queue_order_strategy": "sorted"}, "a2 a0 b2 b0 a9 b9"),
+        (
+            {"queue_order_strategy": "priority", "priority_steps": [*range(10)], "sep": ":"},
+            "b0 a0 b2 a2 b9 a9",
+        ),
+    ],
+)
+def test_options_of_redis_give_order_of_redis(cluster, caplog, options, expected):
+    with Connection("raftq://", transport_options=options) as connection:
+        for name in ("a9", "b9", "a2", "b2", "a0", "b0"):
+            Producer(connection).publish(name, routing_key=name[0], priority=int(name[1]))
+        assert connection.default_channel.queue_declare("a", passive=True).message_count == 3
+        messages = receive(connection, Queue("b"), Queue("a"), count=6)
+    assert " ".join(message.payload for message in messages) == expected
+    assert caplog.messages == []
+
+
+def test_paused_queue_does_not_hold_up_queues_after_it(client):
+    client.configure("/celery/high", paused=True)
+    options = {"queue_order_strategy": "priority"}
+    with Connection("raftq://", transport_options=options) as connection:
+        for name in ("high", "low"):
+            Producer(connection).publish(name, routing_key=name)
+        assert receive(connection, Queue("high"), Queue("low"))[0].payload == "low"
+
+
+@pytest.mark.parametrize(
+    "options", [{"queue_order_strategy": "my:Cycle"}, {"priority_steps": [9, 0]}]
+)
+def test_transport_refuses_order_that_it_cannot_follow(cluster, options):
+    with pytest.raises(raftq.MisuseError, match=next(iter(options))):
+        Connection("raftq://", transport_options=options).connect()
+
+
+def test_consumer_refuses_order_that_token_may_not_set(cluster, monkeypatch):
+    monkeypatch.setattr(
+        raftq.AsyncClient, "configure", Mock(side_effect=raftq.PermissionDenied(""))
+    )
+    with (
+        Connection("raftq://", transport_options={"priority_steps": [0, 1]}) as connection,
+        pytest.raises(raftq.PermissionDenied, match="--order priority"),
+    ):
+        receive(connection, Queue("jobs"), count=0)
+
+
+def test_queue_declare_refuses_single_active_consumer(connection):
+    with pytest.raises(raftq.MisuseError, match="--max-running 1"):
+        connection.default_channel.queue_declare("q", arguments={"x-single-active-consumer": True})
+
+
+def test_consumer_serves_many_queues(connection):
+    Producer(connection).publish("hello", routing_key="tenant69")
+    (message,) = receive(connection, *[Queue(f"tenant{number}") for number in range(70)])
+    assert message.payload == "hello"
+
+
+def test_channel_names_replacement_for_redis_client(connection):
+    with pytest.raises(AttributeError, match="queue_declare"):
+        _ = connection.default_channel.client
+
+
+def test_reply_to_queue_that_is_gone_expires_with_queue(client):
+    def reply_to(queue: Queue) -> int | None:
+        with Connection("raftq://") as caller:
+            queue(caller.default_channel).declare()
+        with Connection("raftq://") as other:
+            Producer(other).publish("late", routing_key="answers")
+        (reply,) = client.claim("/celery/answers")
+        client.delete(reply)
+        return reply.expires_ms or None
+
+    assert reply_to(Queue("answers", exclusive=True, auto_delete=True, expires=20)) == 20_000
+    assert reply_to(Queue("answers")) is None
+
+
+@pytest.mark.parametrize(
+    "value", [0, ["a"], ["k", "", 5], ["k", "(", "q"], ["k", "", ""], ["k", "", "q" * 300]]
+)
+def test_publish_skips_and_reports_invalid_binding(connection, client, caplog, value):
+    namespace = connection.transport.location.bindings
+    (doc,) = client.modify(doc_inserts=[raftq.DocInsert(namespace, "news", value)]).docs_inserted
+    layout.warn_once.cache_clear()
+    queue = Queue("jobs", Exchange("news", "topic"), routing_key="k")
+    Producer(connection).publish("hello", exchange="news", routing_key="k", declare=[queue])
+    assert [queue.name for queue in client.queues()] == ["/celery/jobs"]
+    (warning,) = caplog.messages
+    assert warning.startswith(f"the binding {doc.id!r} in {namespace} is skipped")
+
+
+def test_direct_binding_does_not_match_every_topic(connection, client):
+    """A task's ``link`` can make a worker declare a direct exchange and a queue with any name."""
+    with Connection("raftq://") as other:
+        Queue("news", Exchange("news"), "news")(other.default_channel).declare()
+    news = Exchange("news", "topic")
+    Producer(connection).publish("secret", exchange=news, routing_key="task.sent", declare=[news])
+    assert client.queues() == []
+
+
+def test_producer_that_may_not_bind_routes_its_own_messages(connection, cluster, client):
+    channel, queue = connection.default_channel, Queue("jobs", Exchange("news", "topic"), "a.*")
+    cluster.fail_next("modify", raftq.PermissionDenied("change"))
+    Producer(channel).publish("hello", exchange="news", routing_key="a.b", declare=[queue])
+    assert [queue.name for queue in client.queues()] == ["/celery/jobs"]
+    assert client.namespaces() == []

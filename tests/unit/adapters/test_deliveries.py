@@ -1,5 +1,6 @@
 """Tasks in the hands of another library: held until it says how they ended, and settled once."""
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -27,8 +28,8 @@ async def client(cluster: MemoryQueue) -> AsyncIterator[AsyncClient]:
 
 
 @pytest_asyncio.fixture
-async def deliveries(client: AsyncClient) -> AsyncIterator[Deliveries]:
-    deliveries = Deliveries(client, LEASE_MS / 1_000)
+async def deliveries(cluster: MemoryQueue, client: AsyncClient) -> AsyncIterator[Deliveries]:
+    deliveries = Deliveries(client, LEASE_MS / 1_000, cluster.async_client)
     yield deliveries
     await deliveries.close()
 
@@ -69,9 +70,9 @@ async def test_deliveries_retry_finish_until_outcome_is_known(deliveries, client
     assert await client.tasks("q") == []
 
 
-async def test_deliveries_close_releases_held_tasks(client):
+async def test_deliveries_close_releases_held_tasks(client, cluster):
     await client.put("q")
-    deliveries = Deliveries(client, LEASE_MS / 1_000)
+    deliveries = Deliveries(client, LEASE_MS / 1_000, cluster.async_client)
     deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
     await deliveries.close()
     assert len(await client.claim("q")) == 1
@@ -82,3 +83,38 @@ async def test_deliveries_retry_counts_last_attempt(deliveries, client):
     deliveries.retry(deliveries.hold((await client.claim("q"))[0]), "broken", max_attempts=1)
     await deliveries.wait_settled()
     assert [task.attempt for task in await client.tasks("q/err")] == [1]
+
+
+@pytest.mark.parametrize("is_acknowledged", [False, True])
+async def test_deliveries_renew_task_while_loop_is_blocked(
+    client, cluster, caplog, is_acknowledged
+):
+    deliveries = Deliveries(client, 0.4, cluster.async_client)
+    await client.put("q")
+    (task,) = await client.claim("q", lease=0.4)
+    tag = deliveries.hold(task)
+    if is_acknowledged:
+        deliveries.finish(tag)
+        await asyncio.sleep(0)  # the deletion has its version, but is not sent
+    with cluster.client() as other:
+        cluster.clock.jump(300)
+        while other.task(task.id).version == task.version:
+            pass  # the loop stands still
+    await deliveries.finish_and_wait(tag)
+    await deliveries.close()
+    assert await client.tasks("q") == []
+    assert "may run again" not in caplog.text
+
+
+async def test_hold_claimed_drops_task_that_was_lost_before_response_was_read(
+    deliveries, client, cluster
+):
+    await client.put_many([raftq.Insert("q"), raftq.Insert("q")])
+    sent_s = cluster.clock.monotonic()
+    tasks = await client.claim("q", lease=LEASE_MS / 1_000, limit=2)
+    cluster.clock.jump(2 * LEASE_MS)  # the loop was blocked
+    async with cluster.async_client() as other:
+        (lost,) = await other.claim("q")
+    held = await deliveries.hold_claimed(tasks, sent_s)
+    assert [*held.values()] == [task for task in tasks if task.id != lost.id]
+    assert await client.claim("q") == []

@@ -29,6 +29,7 @@ from raftq.adapters.taskiq.ticks import Tick
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.backoff import Backoff
 from raftq.worker import outages
+from raftq_cluster.service.access.worker_data import is_worker_namespace
 
 pytestmark = pytest.mark.asyncio
 
@@ -336,3 +337,29 @@ async def test_get_schedules_reads_all_pages(cluster, client, monkeypatch):
 async def test_tick_slightly_early_or_late_is_no_duplicate(first_s, next_s, is_sent):
     schedule = ScheduledTask(task_name="double", args=[], kwargs={}, labels={}, interval=10)
     assert Tick.of(schedule, next_s).is_duplicate(Tick.of(schedule, first_s).at_s) != is_sent
+
+
+@pytest.mark.parametrize("value", [0, {}, {"labels": {"a": 1}}, {"labels": {}}])
+async def test_get_schedules_skips_and_reports_invalid_schedule(client, caplog, value):
+    source = RaftqScheduleSource()
+    await source.startup()
+    valid = ScheduledTask(task_name="double", labels={}, args=[], kwargs={}, cron="* * * * *")
+    await source.add_schedule(valid)
+    (namespace,) = await client.namespaces()
+    await client.modify(doc_inserts=[raftq.DocInsert(namespace.name, "odd", value)])
+    assert await source.get_schedules() == [valid]
+    assert "the schedule 'odd' is invalid" in caplog.text
+    await source.shutdown()
+
+
+async def test_adapter_stores_all_docs_where_insert_alone_cannot_write(client):
+    source = RaftqScheduleSource()
+    await source.startup()
+    async with working(make_broker()) as one:
+        schedule = ScheduledTask(task_name="double", labels={}, args=[1], kwargs={}, interval=9)
+        await source.add_schedule(schedule)
+        source.pre_send(schedule)
+        sent = await one.find_task("double").kicker().with_labels(**schedule.labels).kiq(1)
+        await sent.wait_result(check_interval=0.01)
+    await source.shutdown()
+    assert [is_worker_namespace(it.name) for it in await client.namespaces()] == [True] * 3

@@ -13,6 +13,7 @@ import pytest_asyncio
 from tests.support.in_process.node import ManualClock, running
 
 import raftq_cluster
+from raftq.adapters.celery.layout import Location
 from raftq.jobs import job_state
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.wire.formats import MalformedError, decode
@@ -37,6 +38,7 @@ from raftq_cluster.service.sql_inserts import SqlInsertValidator
 from raftq_cluster.service.verbs import VERBS, call
 
 QUEUE: Final = "/shop/order"
+CELERY: Final = Location(None, "/shop")
 # The header fields that the enqueuer chooses, as it chooses the arguments.
 OF_ENQUEUER: Final = {
     job_state.JOBS,
@@ -49,6 +51,10 @@ WORKER_QUEUES: Final = {
 }
 WORKER_NAMESPACES: Final = {
     "this code of a function is deployed": "/shop" + FUNCTIONS_SUFFIX,
+    "Celery routes messages to this queue": CELERY.bindings,
+    "Celery routes messages to this consumer": CELERY.transient_bindings,
+    "a Celery task has this result": f"{CELERY.results}/gc=0",
+    "a Celery task is revoked": f"{CELERY.revoked}/gc=0",
 }
 FORGED_TASKS: Final[dict[str, dict[str, Any]]] = {
     **{belief: {"queue": queue} for belief, queue in WORKER_QUEUES.items()},

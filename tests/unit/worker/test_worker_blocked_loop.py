@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import subprocess
+import sys
 
 import pytest
 from tests.support.client.workers import until
@@ -119,3 +121,19 @@ async def held_lease(client: AsyncClient, clock: ManualClock):
     leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, WorkerStats())
     (task,) = await client.claim("q", lease=LEASE_MS / 1_000)
     return leases, leases.hold(task)
+
+
+UNDER_GEVENT = """
+from gevent import monkey; monkey.patch_all()
+from raftq.worker import os_threads
+lock = os_threads.new_lock()
+lock.acquire()
+os_threads.start_daemon(lock.release, "test")
+while lock.locked():
+    pass  # no other greenlet runs
+"""
+
+
+@pytest.mark.slow
+def test_start_daemon_runs_while_greenlet_blocks():
+    subprocess.run([sys.executable, "-c", UNDER_GEVENT], check=True, timeout=60)

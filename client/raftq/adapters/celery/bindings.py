@@ -3,18 +3,25 @@
 Bindings are docs in the cluster, so all processes share them. A transient queue belongs to one consumer, which holds
 the queue's binding under a lease. When the consumer dies, the lease expires and the cluster deletes the binding,
 because its namespace ends in ``gc=0``. So no messages pile up for a dead worker.
+
+A binding routes the messages of every client, so storing one needs the permission ``change``. A producer declares its
+queues too. Without that permission, its bindings route only its own messages.
 """
 
 import asyncio
 import contextlib
 import logging
+import re
 from typing import Final, NamedTuple
 
-from raftq.adapters.celery.layout import Location
+from msgspec import ValidationError, convert
+
+from raftq.adapters.celery.layout import Location, warn_once
 from raftq.adapters.names import doc_id
 from raftq.client.async_client import AsyncClient
-from raftq.errors import DependencyError, RaftqError
+from raftq.errors import DependencyError, PermissionDenied, RaftqError
 from raftq.model.docs import Doc, DocInsert, DocSet, DocTarget
+from raftq.wire.names import MAX_QUEUE_BYTES
 
 # The most docs that one request can list. Further bindings of an exchange are ignored.
 MAX_BINDINGS: Final = 10_000
@@ -55,6 +62,7 @@ class Bindings:
     def __init__(self, location: Location) -> None:
         self._location = location
         self._tables: dict[str, _CachedTable] = {}  # by exchange
+        self._unstored: dict[str, list[Binding]] = {}  # likewise; the token may not store them
 
     async def table(
         self, client: AsyncClient, exchange: str, *, allow_cached: bool = False
@@ -73,10 +81,25 @@ class Bindings:
                 limit=MAX_BINDINGS,
             ),
         )
-        rows = [_parse_binding(doc, is_transient=False) for doc in permanent]
-        rows += [_parse_binding(doc, is_transient=True) for doc in transient]
+        parsed = [self._parse(doc, is_transient=False) for doc in permanent]
+        parsed += [self._parse(doc, is_transient=True) for doc in transient]
+        rows = [*filter(None, parsed), *self._unstored.get(exchange, ())]
         self._tables[exchange] = _CachedTable(now_s, rows)
         return rows
+
+    def _parse(self, doc: Doc, *, is_transient: bool) -> Binding | None:
+        """Return the binding in a doc. Warn and return None if it would make the publisher fail."""
+        try:
+            routing_key, pattern, queue = convert(doc.value, tuple[str, str, str])
+            re.compile(pattern)
+            name = (self._location.transient_queue if is_transient else self._location.queue)(queue)
+            if queue and len(name.encode()) <= MAX_QUEUE_BYTES:
+                return Binding(routing_key, pattern, queue, is_transient)
+            reason = "its queue has an invalid name"
+        except (ValueError, OverflowError, RecursionError, re.error, ValidationError) as error:
+            reason = repr(error)
+        warn_once(f"the binding {doc.id!r} in {doc.namespace} is skipped: {reason}")
+        return None
 
     async def bind(self, client: AsyncClient, exchange: str, binding: Binding) -> None:
         """Store the binding of a permanent queue. Idempotent."""
@@ -85,12 +108,18 @@ class Bindings:
         insert = DocInsert(
             self._location.bindings, exchange, list(binding.route()), id=_doc_id(exchange, binding)
         )
-        with contextlib.suppress(DependencyError):  # the binding already exists
-            await client.modify(doc_inserts=[insert])
+        try:
+            with contextlib.suppress(DependencyError):  # the binding already exists
+                await client.modify(doc_inserts=[insert])
+        except PermissionDenied:
+            self._unstored.setdefault(exchange, []).append(binding)
         self._tables.pop(exchange, None)
 
     async def unbind(self, client: AsyncClient, exchange: str, binding: Binding) -> None:
         """Delete the binding of a permanent queue. Its ``pattern`` does not matter."""
+        self._unstored[exchange] = [
+            row for row in self._unstored.get(exchange, ()) if row._replace(pattern="") != binding
+        ]
         while docs := await client.docs(self._location.bindings, id=_doc_id(exchange, binding)):
             # A DependencyError means a concurrent write to this exchange's bindings, so read the new version.
             with contextlib.suppress(DependencyError):
@@ -169,11 +198,6 @@ class HeldBinding:
             _log.warning("cannot renew the binding of %s, retrying: %s", self.binding.queue, error)
             return False
         return True
-
-
-def _parse_binding(doc: Doc, *, is_transient: bool) -> Binding:
-    routing_key, pattern, queue = doc.value
-    return Binding(routing_key, pattern, queue, is_transient)
 
 
 def _doc_id(exchange: str, binding: Binding) -> str:

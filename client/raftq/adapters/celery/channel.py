@@ -9,17 +9,23 @@ holds them until they are acknowledged, and puts their messages into its ``inbox
 kombu's base classes call some methods whose names begin with an underscore. Their docstrings begin with "Hook".
 """
 
+import asyncio
 import logging
 import os
+import re
 import socket
 import sys
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+from itertools import count
 from queue import Empty
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from amqp.protocol import queue_declare_ok_t
 from celery import current_app
+from celery.signals import task_prerun
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
@@ -27,14 +33,22 @@ from kombu.utils.uuid import uuid
 from raftq.adapters.celery.bindings import Binding, Bindings, HeldBinding
 from raftq.adapters.celery.feed import Feed, Source
 from raftq.adapters.celery.layout import Location, warn_ignored
-from raftq.adapters.celery.messages import Message, check_celery_task, insert_of, is_rpc_reply
+from raftq.adapters.celery.messages import (
+    Message,
+    check_celery_task,
+    insert_of,
+    is_rpc_reply,
+    priority_of,
+)
 from raftq.adapters.celery.messages import Message as Payload
+from raftq.adapters.celery.ordering import Ordering, Rank
+from raftq.adapters.celery.queue_expiry import ARGUMENTS, QueueExpiry, expiry_ms_of
 from raftq.adapters.celery.queues import count_ready, count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
 from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.client.sync_client import Client, bridge_of
-from raftq.errors import PermissionDenied, RaftqError
+from raftq.errors import MisuseError, PermissionDenied, RaftqError
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
 
@@ -53,7 +67,11 @@ class _Connection(Protocol):
     raftq_client: Client
     location: Location
     bindings: Bindings
+    ordering: Ordering
+    queue_expiry: QueueExpiry
+    timeout_s: float
     is_worker: bool
+    has_event_loop: bool
     connection_errors: Any
 
     def on_message_ready(self, channel: Any, message: Any, queue: str) -> None: ...
@@ -131,7 +149,17 @@ class Channel(virtual.Channel):
         self._transient = set[str]()  # names of queues that live as long as this channel
         self._held_bindings: list[HeldBinding] = []
         self._feed: Feed | None = None  # opened by the first consumer
+        self._unstarted: list[Callable[[Feed], None]] = []  # consumers that do not claim yet
+        self._positions = count()  # of the queues from which it consumes
         self._pid = os.getpid()  # to notice a fork
+
+    @property
+    def client(self) -> NoReturn:
+        """Tell an application that reads Redis through this attribute what to use instead."""
+        raise AttributeError(
+            "a raftq channel has no Redis client: get the length of a queue from"
+            " channel.queue_declare(NAME, passive=True).message_count, or from raftq.Client().queues()"
+        )
 
     # --- publish --------------------------------------------------------------------------------
 
@@ -158,10 +186,18 @@ class Channel(virtual.Channel):
         """Add the delivery fields to ``message``, and return an ``Insert`` for each queue to which it is routed."""
         self._inplace_augment_message(message, exchange, routing_key)
         queues = self._destinations(message, exchange, routing_key)
-        # Nobody deletes the queue of a caller that has gone, so its replies expire like other results.
-        is_reply = not exchange and is_rpc_reply(message, routing_key)
-        expires = current_app.conf.result_expires if is_reply else None
-        return [insert_of(queue, message, expires or None) for queue in sorted(queues)]
+        expires = None if exchange else self._expiry_of(message, routing_key)
+        inserts = [insert_of(queue, message, expires) for queue in sorted(queues)]
+        if self.connection.ordering.is_redis:  # the queue says the priority
+            inserts = [replace(insert, priority=0) for insert in inserts]
+        return inserts
+
+    def _expiry_of(self, message: Payload, queue: str) -> Duration | None:
+        """Return when a message of the default exchange expires, because nobody deletes the queue of a caller that has gone."""
+        expiry = self.connection.queue_expiry
+        if expiry_ms := bridge_of(self._client).call(lambda client: expiry.read(client, queue)):
+            return expiry_ms / 1_000
+        return current_app.conf.result_expires or None if is_rpc_reply(message, queue) else None
 
     def write(self, inserts: list[Insert]) -> None:
         """Insert the tasks of a message or of a ``PublishBatch``; atomically if they fit into one request."""
@@ -184,20 +220,20 @@ class Channel(virtual.Channel):
     def _destinations(self, message: Payload, exchange: str, routing_key: str) -> set[str]:
         """Return the raftq queues to which a message is routed."""
         if not exchange:  # the default exchange
-            return {self._location.queue(routing_key)}
+            return {self._queue_for(message, routing_key)}
         may_be_lost = message["properties"].get("delivery_mode") == NON_PERSISTENT
         rows = self._read_bindings(exchange, allow_cached=may_be_lost)
         kind = self._exchange_type(exchange, rows)
-        if queues := self._matching_queues(rows, exchange, routing_key):
+        if queues := self._matching_queues(rows, message, exchange, routing_key):
             return queues
         # The cached bindings may lack a reply queue that was just created, so read them again. Skip that for events (a
         # topic exchange), because they often have no listener.
         if may_be_lost and kind != "topic":
             rows = self._read_bindings(exchange)
-            if queues := self._matching_queues(rows, exchange, routing_key):
+            if queues := self._matching_queues(rows, message, exchange, routing_key):
                 return queues
         if self.deadletter_queue:
-            return {self._location.queue(self.deadletter_queue)}
+            return {self._queue_for(message, self.deadletter_queue)}
         if not may_be_lost and kind != "fanout":
             _log.warning(
                 "a message to the exchange %s is lost: no queue has a binding for %s",
@@ -206,14 +242,25 @@ class Channel(virtual.Channel):
             )
         return set()
 
-    def _matching_queues(self, rows: list[Binding], exchange: str, routing_key: str) -> set[str]:
+    def _queue_for(self, message: Payload, queue: str) -> str:
+        return self.connection.ordering.queue_for(self._location.queue(queue), priority_of(message))
+
+    def _matching_queues(
+        self, rows: list[Binding], message: Payload, exchange: str, routing_key: str
+    ) -> set[str]:
         """Return the raftq queues of the bindings that match a routing key."""
         router = self.exchange_types[self._exchange_type(exchange, rows)]
-        names = router.lookup([row.route() for row in rows], exchange, routing_key, None)
+        # In a topic exchange, a binding without a pattern would match every message.
+        routes = [
+            (row.routing_key, row.pattern or f"{re.escape(row.routing_key)}$", row.queue)
+            for row in rows
+        ]
+        names = router.lookup(routes, exchange, routing_key, None)
         transient = {row.queue for row in rows if row.is_transient}
-        location = self._location
         return {
-            location.transient_queue(name) if name in transient else location.queue(name)
+            self._location.transient_queue(name)
+            if name in transient
+            else self._queue_for(message, name)
             for name in names
         }
 
@@ -231,19 +278,29 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         """Record whether a queue is transient, and count its ready messages. raftq queues need not be created."""
         name, known = queue or f"amq.gen-{uuid()}", ["x-max-priority"]
+        arguments, expiry_ms = kwargs.get("arguments") or {}, None
+        if arguments.get("x-single-active-consumer"):  # ignoring it would reorder the messages
+            raise MisuseError(
+                f"remove x-single-active-consumer from the queue {name}. To consume one message at a time:"
+                f" raftq queues set {self._location.queue(name)} --max-running 1"
+            )
         if kwargs.get("auto_delete") or kwargs.get("exclusive"):
             self._transient.add(name)
-            known += ["x-expires", "x-message-ttl"]  # its unread messages are deleted anyway
-        warn_ignored("queue argument", kwargs.get("arguments"), known)
-        count = 0
+            known += ARGUMENTS
+            expiry_ms = expiry_ms_of(arguments)
+        warn_ignored("queue argument", arguments, known)
+        if not passive and not name.endswith(REMOTE_CONTROL_SUFFIX):  # those use bindings
+            expiry = self.connection.queue_expiry
+            bridge_of(self._client).call(lambda client: expiry.declare(client, name, expiry_ms))
+        ready = 0
         # kombu declares a transient queue again for each message, which a count would slow down.
         if passive or name not in self._transient:
             try:
-                count = count_ready(self._client, self._cluster_queues(name))
+                ready = count_ready(self._client, self._cluster_queues(name))
             except PermissionDenied:  # a producer's token may allow only inserts
                 if passive:
                     raise
-        return queue_declare_ok_t(name, count, 0)
+        return queue_declare_ok_t(name, ready, 0)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         """Hook: store a binding in the cluster."""
@@ -306,14 +363,19 @@ class Channel(virtual.Channel):
         return purge(self._client, self._cluster_queues(queue))
 
     def _cluster_queues(self, queue: str) -> list[str]:
-        """Return the names of a queue in the cluster.
+        return list(self._ranks(queue, 0))
 
-        A transient queue has two, because a publisher that does not know it as transient uses the ordinary name.
+    def _ranks(self, queue: str, position: int) -> dict[str, Rank]:
+        """Return the names of a queue in the cluster, with their ranks.
+
+        A transient queue has the ordinary names too, because a publisher may not know that it is transient.
         """
-        names = [self._location.queue(queue)]
+        ranks = self.connection.ordering.ranks(self._location.queue(queue), position)
         if queue in self._transient:
-            names.append(self._location.transient_queue(queue))
-        return names
+            return dict.fromkeys(
+                [*ranks, self._location.transient_queue(queue)], min(ranks.values())
+            )
+        return ranks
 
     # --- consume --------------------------------------------------------------------------------
 
@@ -331,13 +393,23 @@ class Channel(virtual.Channel):
         self.receives_commands |= queue.endswith(REMOTE_CONTROL_SUFFIX)
         if _is_of_worker(callback):
             self.connection.become_worker()
+            task_prerun.connect(self._ack_before_run, dispatch_uid=id(self))
         source = self._source(queue, no_ack=no_ack)
-        queues = self._cluster_queues(queue)
+        queues = self._ranks(queue, next(self._positions))
         self._open_feed()
-        self._call_feed(lambda feed: feed.consume(queues, source)).result()
+        self._unstarted.append(partial(Feed.consume, queues=queues, source=source))
+        if self.connection.ordering.is_redis:  # the next consumer may have a queue that comes first
+            self.connection.wake()
+        else:
+            self._start_consumers()
+
+    def _start_consumers(self) -> None:
+        consumers, self._unstarted = self._unstarted, []
+        self._call_feed(lambda feed: [consume(feed) for consume in consumers]).result()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Stop claiming from a queue, and release the tasks that the application has not seen."""
+        self._start_consumers()
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
         if queue is not None and queue not in self._active_queues:
@@ -357,7 +429,7 @@ class Channel(virtual.Channel):
         """Return one message without waiting, or None. With ``no_ack``, delete its task at once."""
         message = super().basic_get(queue, no_ack, **kwargs)
         if no_ack and message is not None:
-            self._call_feed(lambda feed: feed.finish(message.delivery_tag))
+            self._delete_now(message.delivery_tag, frees_slot=True)
         return message
 
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
@@ -376,6 +448,8 @@ class Channel(virtual.Channel):
         If a message makes a worker raise an exception, the message goes to the dead-letter queue. Otherwise it would crash
         one worker after another.
         """
+        if self._unstarted:
+            self._start_consumers()
         if self._feed is None or not self._feed.inbox or not self.qos.can_consume():
             return False
         queue, message = self._feed.inbox.popleft()
@@ -398,10 +472,37 @@ class Channel(virtual.Channel):
     # --- settle ---------------------------------------------------------------------------------
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        """Delete a message's task. As in AMQP, return without waiting for the result."""
+        """Delete a message's task, and wait until that is stored.
+
+        The event loop of Celery's worker does not wait, because it acknowledges only tasks that have already started.
+        """
         super().basic_ack(delivery_tag, multiple)
-        self._call_feed(lambda feed: feed.finish(delivery_tag))
         self._wake_if_pending()
+        if self.connection.has_event_loop:
+            self._call_feed(lambda feed: feed.finish(delivery_tag))
+        else:
+            self._delete_now(delivery_tag, frees_slot=True)
+
+    def _ack_before_run(self, task: Any, **_kwargs: Any) -> None:
+        """Delete the message of a task that is about to run in this process, unless it has ``acks_late``.
+
+        Celery leaves its early acknowledgement to the worker's loop, which that task may block.
+        """
+        if not task.acks_late and (tag := (task.request.properties or {}).get("delivery_tag")):
+            self._delete_now(tag, frees_slot=False)
+
+    def _delete_now(self, tag: str, *, frees_slot: bool) -> None:
+        """Delete a message's task. After the connection's timeout, the deletion continues in the background."""
+        if (feed := self._feed) is None or self._pid != os.getpid():
+            return
+        try:
+            self._run(
+                lambda _client: asyncio.wait_for(
+                    feed.delete_now(tag, frees_slot=frees_slot), self.connection.timeout_s
+                )
+            )
+        except TimeoutError:
+            _log.warning("the acknowledgement of %s is not stored yet, so it may run again", tag)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Release a message's task if ``requeue`` is true, otherwise move the task to the dead-letter queue."""
@@ -432,6 +533,7 @@ class Channel(virtual.Channel):
         if self.closed:
             return
         super().close()
+        task_prerun.disconnect(dispatch_uid=id(self))
         if self._pid != os.getpid():  # after a fork, tasks and bindings belong to the parent
             return
         self._run(lambda _client: _release_bindings(self._held_bindings))
@@ -444,7 +546,7 @@ class Channel(virtual.Channel):
         if feed is not None:
             await feed.close()
 
-    def _call_feed(self, action: Callable[[Feed], None]) -> "Future[None]":
+    def _call_feed(self, action: Callable[[Feed], object]) -> "Future[None]":
         """Schedule ``action(feed)`` in the feed's event loop, if this process has a feed. Return the call's future."""
         if self._feed is None or self._pid != os.getpid():
             done = Future[None]()
@@ -459,8 +561,10 @@ class Channel(virtual.Channel):
         return self._feed
 
     async def _make_feed(self, client: AsyncClient) -> Feed:
-        await configure_priority_order(client, f"{self._location.path}/*")
-        feed = Feed(client, duration_s(self.lease), self.connection.wake)
+        is_required = self.connection.ordering.is_redis
+        await configure_priority_order(client, f"{self._location.path}/*", is_required=is_required)
+        open_client = bridge_of(self._client).open_async
+        feed = Feed(client, duration_s(self.lease), open_client, self.connection.wake)
         feed.set_prefetch(self.qos.prefetch_count)
         return feed
 

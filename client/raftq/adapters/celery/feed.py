@@ -7,21 +7,23 @@ them from there. Each delivered message is identified by its delivery tag.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from raftq.adapters.celery.messages import Message, is_expired, message_of
+from raftq.adapters.celery.ordering import Rank
 from raftq.adapters.deliveries import Deliveries
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError
 from raftq.model.tasks import Task
 from raftq.transport.backoff import Backoff
+from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.claims import Claims
 
 WAIT_S: Final = 20  # how long one claim waits for tasks
 MAX_CLAIM: Final = 100  # the most tasks that one claim asks for
-MAX_QUEUES: Final = 64  # the most queues that one feed consumes from
 DEFAULT_PREFETCH: Final = 1_000  # the prefetch limit if the application sets none
 LINGER_S: Final = 0.005  # how long an acknowledgement may wait for others (scripts/bench celery)
 RETRY_BACKOFF: Final = Backoff(0.1, 1.0)  # seconds between retries of a failed claim
@@ -43,24 +45,31 @@ class Source(NamedTuple):
 class Feed:
     """Claims the messages of one channel."""
 
-    def __init__(self, client: AsyncClient, lease_s: float, on_arrival: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        lease_s: float,
+        open_client: Callable[[], AsyncClient],
+        on_arrival: Callable[[], None],
+    ) -> None:
         self.inbox: deque[tuple[str, Message]] = deque()  # (kombu's queue name, message)
         self._client = client
         self._lease_s = lease_s
         self._on_arrival = on_arrival
         self._claims = Claims(client, lease_s, WAIT_S)
-        self._deliveries = Deliveries(client, lease_s)
+        self._deliveries = Deliveries(client, lease_s, open_client)
         self._unacked = set[str]()  # tags of deliveries that count toward the prefetch limit
         self._finished: list[str] = []  # tags whose acknowledgements linger
         self._linger: asyncio.TimerHandle | None = None
         self._limit = DEFAULT_PREFETCH
         self._sources: dict[str, Source] = {}  # by the queue's name in the cluster
+        self._ranks: dict[str, Rank] = {}  # likewise
         # Set when the claim loop must choose its queues again: the sources have changed, or a full feed has capacity.
         self._changed = asyncio.Event()
         self._claiming = asyncio.create_task(self._claim_forever())
         self._loop = asyncio.get_running_loop()
 
-    def call_threadsafe(self, action: Callable[["Feed"], None]) -> "Future[None]":
+    def call_threadsafe(self, action: Callable[["Feed"], object]) -> "Future[None]":
         """Call ``action(self)`` in the feed's event loop. Thread-safe; calls run in the order in which they were made."""
         done = Future[None]()
 
@@ -81,14 +90,18 @@ class Feed:
 
     # --- called by the channel ------------------------------------------------------------------
 
-    def consume(self, queues: Sequence[str], source: Source) -> None:
-        """Start consuming from a kombu queue. ``queues`` are its names in the cluster.
+    def consume(self, queues: Mapping[str, Rank], source: Source) -> None:
+        """Start consuming from a kombu queue. ``queues`` are its names in the cluster; the lowest rank is served first.
 
         Raises:
-            InvalidRequest: the feed would have more than ``MAX_QUEUES`` queues.
+            InvalidRequest: the feed would have more than ``MAX_CLAIM_QUEUES`` queues.
         """
-        if len(self._sources.keys() | set(queues)) > MAX_QUEUES:
-            raise InvalidRequest(f"one worker can consume from {MAX_QUEUES} queues at most")
+        if len(self._sources.keys() | set(queues)) > MAX_CLAIM_QUEUES:
+            raise InvalidRequest(
+                f"one worker can consume from {MAX_CLAIM_QUEUES:,} queues at most, and each of"
+                " priority_steps counts as a queue"
+            )
+        self._ranks |= queues
         self._sources |= dict.fromkeys(queues, source)
         self._changed.set()
 
@@ -101,6 +114,7 @@ class Feed:
         self._sources = {
             queue: source for queue, source in self._sources.items() if source.name != name
         }
+        self._ranks = {queue: self._ranks[queue] for queue in self._sources}
         self._changed.set()
         for _ in range(len(self.inbox)):  # filter the inbox in place, keeping its order
             queue, message = self.inbox.popleft()
@@ -127,6 +141,12 @@ class Feed:
         elif self._linger is None:
             self._linger = self._loop.call_later(LINGER_S, self._delete_finished)
 
+    async def delete_now(self, tag: str, *, frees_slot: bool) -> None:
+        """Delete a task, and wait until that is stored. Without ``frees_slot``, :meth:`finish` must follow."""
+        if frees_slot:
+            self._mark_settled(tag)
+        await self._deliveries.finish_and_wait(tag)
+
     def _delete_finished(self) -> None:
         if self._linger is not None:
             self._linger.cancel()
@@ -148,11 +168,12 @@ class Feed:
         self._mark_settled(tag)
 
     async def get(self, queues: Sequence[str], source: Source) -> Message | None:
-        """Claim one task without waiting. Return its message, or None if no task is ready."""
+        """Claim one task from the first queue that has one. Return its message, or None if no task is ready."""
         await self._deliveries.wait_settled()  # so that tasks just released can be claimed again
-        while tasks := await self._client.claim(*queues, lease=self._lease_s):
-            if message := self._accept(tasks[0], source):
-                return message
+        for queue in queues:
+            while tasks := await self._client.claim(queue, lease=self._lease_s):
+                if message := self._accept(self._deliveries.hold(tasks[0]), tasks[0], source):
+                    return message
         return None
 
     async def close(self) -> None:
@@ -186,6 +207,7 @@ class Feed:
             if not queues:
                 await self._changed.wait()
                 continue
+            sent_s = self._client.clock.monotonic()
             try:
                 tasks = await self._claim(queues, limit)
             except RaftqError as error:
@@ -194,7 +216,7 @@ class Feed:
                 tries += 1
                 continue
             tries = 0
-            self._add_to_inbox(tasks)
+            await self._add_to_inbox(await self._deliveries.hold_claimed(tasks, sent_s))
 
     def _next_claim(self) -> tuple[list[str], int]:
         """Return the queues to claim from, and how many tasks to ask for. A full feed claims only transient ones."""
@@ -205,7 +227,8 @@ class Feed:
 
     async def _claim(self, queues: list[str], limit: int) -> list[Task]:
         """Wait for tasks. Return an empty list if the wait times out or ``_changed`` is set first."""
-        claiming = asyncio.ensure_future(self._claims.claim(queues, limit))
+        ranks = {queue: self._ranks[queue] for queue in queues}
+        claiming = asyncio.ensure_future(self._claim_by_rank(ranks, limit))
         changed = asyncio.ensure_future(self._changed.wait())
         try:
             await asyncio.wait({claiming, changed}, return_when=asyncio.FIRST_COMPLETED)
@@ -214,19 +237,40 @@ class Feed:
             changed.cancel()
             claiming.cancel()  # a cancelled claim releases any tasks that it still receives
 
-    def _add_to_inbox(self, tasks: list[Task]) -> None:
-        for task in tasks:
+    async def _claim_by_rank(self, ranks: dict[str, Rank], limit: int) -> list[Task]:
+        """Claim from the queues of the lowest rank that give any task. If none does, wait for all."""
+        queues = list(ranks)
+        if len(set(ranks.values())) > 1:
+            ready = [queue.name for queue in await self._client.queues(exact=queues) if queue.ready]
+            for _, equal in groupby(sorted(ready, key=ranks.__getitem__), ranks.get):
+                # A queue gives none if it is paused or limited, or if another worker was faster.
+                if tasks := await self._claims.claim(queues, limit, ready=list(equal)):
+                    return tasks
+        tasks = await self._claims.claim(queues, limit)
+        return sorted(tasks, key=lambda task: ranks.get(task.queue, ()))
+
+    async def _add_to_inbox(self, tasks: dict[str, Task]) -> None:
+        accepted = []
+        for tag, task in tasks.items():
             source = self._sources.get(task.queue)
             if source is None:  # the consumer was cancelled during the claim
-                self._deliveries.release(self._deliveries.hold(task), was_started=False)
-            elif message := self._accept(task, source):
+                self._deliveries.release(tag, was_started=False)
+            elif message := self._accept(tag, task, source):
+                accepted.append((tag, task.queue, source, message))
+        # With ``no_ack``, the deletion comes first. Nobody else would get a message of a transient queue.
+        await self._deliveries.wait_settled(
+            [tag for tag, _, source, _ in accepted if not source.is_transient]
+        )
+        for tag, queue, source, message in accepted:
+            if queue in self._sources:
                 self.inbox.append((source.name, message))
+            else:
+                self.release(tag, was_started=False)
         if self.inbox:
             self._on_arrival()
 
-    def _accept(self, task: Task, source: Source) -> Message | None:
-        """Hold a task and return its message. Return None if the value is not a message, or the message has expired."""
-        tag = self._deliveries.hold(task)
+    def _accept(self, tag: str, task: Task, source: Source) -> Message | None:
+        """Return the message of a held task, or None if the value is not a message, or the message has expired."""
         try:
             message = message_of(task, tag)
             has_expired = is_expired(task, message)

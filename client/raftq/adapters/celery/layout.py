@@ -24,13 +24,14 @@ _URL_PATTERN: Final = re.compile(
     r"(?P<nodes>\w+://(?:[^/,]+(?:,(?:\w+://)?[^/,]+)*)?)/*(?P<path>.*?)/*"
 )
 
-_warn_once: Final = cache(logging.getLogger("raftq.adapters").warning)
+warn_once: Final = cache(logging.getLogger("raftq.adapters").warning)
 
 
 class Location(NamedTuple):
     """A cluster, and the path under which an application has its queues and docs.
 
-    Where a name has ``gc=0``, the cluster deletes tasks as soon as they are ready, and docs that nobody holds.
+    Where a name has ``gc=0``, the cluster deletes tasks as soon as they are ready, and docs that nobody holds. Where a
+    namespace has ``raftq-``, an insert also needs the permission ``change``, so that producers cannot write there.
     """
 
     nodes: str | None
@@ -48,17 +49,22 @@ class Location(NamedTuple):
     @property
     def bindings(self) -> str:
         """The namespace of bindings. A binding is kombu's link from an exchange to a queue, stored as a doc."""
-        return f"{self.path}/bindings"
+        return f"{self.path}/raftq-bindings"
 
     @property
     def transient_bindings(self) -> str:
         """The namespace of bindings that live as long as their consumers hold them."""
-        return f"{self.path}/bindings/gc=0"
+        return f"{self.bindings}/gc=0"
 
     @property
     def results(self) -> str:
         """The namespace of results that never expire. The others are in this namespace plus ``/gc=0``."""
-        return f"{self.path}/results"
+        return f"{self.path}/raftq-results"
+
+    @property
+    def revoked(self) -> str:
+        """The path of the namespace with the ids of revoked tasks."""
+        return f"{self.path}/raftq-revoked"
 
 
 def parse_location(url: str) -> Location:
@@ -87,7 +93,7 @@ def shared_client(
 def warn_ignored(kind: str, names: Iterable[str] | None, known: Iterable[str] = ()) -> None:
     """Warn about the settings that are not ``known``, once in a process. They had an effect with the old broker."""
     for name in sorted({*(names or ())} - {*known}):
-        _warn_once(f"raftq ignores the {kind} {name}")
+        warn_once(f"raftq ignores the {kind} {name}")
 
 
 def without_secret(url: str) -> str:

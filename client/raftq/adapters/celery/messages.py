@@ -48,16 +48,20 @@ class _Links(Struct):
 def insert_of(queue: str, message: Message, expires: Duration | None = None) -> Insert:
     """Convert a message to a task. An ETA becomes the arrival time, so no worker has to hold the task until then."""
     value = Raw(kombu_json.dumps(message).encode())  # only kombu can serialize some header types
-    priority = message["properties"].get("priority") or 0
     headers = message.get("headers") or {}
     return Insert(
         queue,
         value,
         at=_arrival_ms(headers),
-        priority=max(0, min(MAX_PRIORITY, int(priority))),
+        priority=priority_of(message),
         expires=expires,
         headers=function_header(headers.get("task")),
     )
+
+
+def priority_of(message: Message) -> int:
+    """Return the priority of a message, from 0 to ``MAX_PRIORITY``."""
+    return max(0, min(MAX_PRIORITY, int(message["properties"].get("priority") or 0)))
 
 
 def is_rpc_reply(message: Message, queue: str) -> bool:

@@ -46,6 +46,9 @@ WAIT_S: Final = 1.0  # of one request; then ``on_interval`` is called, as with R
 BACKGROUND_WAIT_S: Final = 0.25  # of one request for ``then``, after which new results join it
 RESEND_S: Final = 0.5  # the backoff for a chord's body
 MAX_FOLLOWED: Final = 1_000  # tasks for which ``on_message`` resumes in a later ``get``
+MAX_KEPT_BYTES: Final = 16 * 1_024  # of a replaced state
+# Fields that can be large. A replaced state is kept without them, and gets those of the latest one.
+_OF_ALL_STATES: Final = ("args", "kwargs", "children")
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -144,8 +147,14 @@ class ResultBackend(KeyValueStoreBackend):
             return None if is_final or old == value else value  # None writes nothing
 
         id_ = doc_id(self.get_key_for_task(meta["task_id"]))
-        write = partial(self._docs.write, id_=id_, change=change, keeps_old=True)
+        write = partial(self._docs.write, id_=id_, change=change, to_keep=self._to_keep)
         bridge_of(self._client).call(partial(_with_retries, write))
+
+    def _to_keep(self, replaced: Any) -> Any:
+        """Return what ``on_message`` needs of a state that is replaced, or None if that is large."""
+        meta = self.decode(replaced)
+        kept = self.encode({name: meta[name] for name in meta if name not in _OF_ALL_STATES})
+        return kept if len(kept) <= MAX_KEPT_BYTES else None
 
     # --- waiting --------------------------------------------------------------------------------
 
@@ -222,8 +231,11 @@ class ResultBackend(KeyValueStoreBackend):
             missed = bridge_of(self._client).call(
                 lambda client: self._docs.replaced(client, doc, after)
             )
-            for value in [*missed, doc.value]:
-                on_message(self.decode_result(value))
+            latest = self.decode_result(doc.value)
+            shared = {name: latest[name] for name in _OF_ALL_STATES if name in latest}
+            for value in missed:
+                on_message(shared | self.decode_result(value))
+            on_message(latest)
 
     def add_pending_result(self, result: Any, weak: bool = False) -> Any:
         """Under gevent or eventlet, wait for a result in the background, which calls the callbacks of ``then``."""

@@ -66,7 +66,7 @@ async def _read_ids(client: AsyncClient, docs: ExpiringDocs) -> list[str]:
 
 
 def _docs_of(location: Location) -> ExpiringDocs:
-    return ExpiringDocs(f"{location.path}/revoked", LIFETIME_MS)
+    return ExpiringDocs(location.revoked, LIFETIME_MS)
 
 
 def _revoked_ids(message: Message) -> Sequence[str]:

@@ -25,8 +25,11 @@ from raftq.adapters.celery.layout import (
     warn_ignored,
     without_secret,
 )
+from raftq.adapters.celery.ordering import OPTIONS, Ordering
+from raftq.adapters.celery.queue_expiry import QueueExpiry
 from raftq.adapters.celery.revocations import load_revocations
 from raftq.errors import ConnectionLost, MisuseError, Overloaded, Unavailable
+from raftq.wire.durations import duration_s
 
 SCHEME: Final = "raftq"
 # Use poll where the system has it, because select fails for a file descriptor above 1,023.
@@ -45,7 +48,7 @@ def _check_options(connection: Any) -> None:
             "remove global_keyprefix from broker_transport_options, and give each application a path:"
             f" raftq://HOST:PORT/{prefix.strip(':_-.{}')}"
         )
-    known = ("timeout", *Channel.from_transport_options, *_RETRY_OPTIONS)
+    known = ("timeout", *Channel.from_transport_options, *OPTIONS, *_RETRY_OPTIONS)
     warn_ignored("transport option", options, known)
     if connection.ssl:
         warn_ignored("setting", ["broker_use_ssl: for TLS, use raftqs:// and RAFTQ_CA"])
@@ -87,12 +90,16 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         _check_options(client)
+        self.ordering = Ordering(client.transport_options)
         _enable_mingle()
         # If the URL has several parts with ";" between them, kombu has split it into ``alt``.
         self.location = parse_location(";".join(client.alt) or client.hostname)
         timeout = client.transport_options.get("timeout", TIMEOUT_S)
         self.raftq_client = shared_client(self.location.nodes, timeout=timeout)
+        self.timeout_s = duration_s(timeout)
         self.bindings = Bindings(self.location)
+        self.queue_expiry = QueueExpiry(self.location)
+        self.has_event_loop = False  # that of Celery's worker, unless it uses gevent or eventlet
         self.is_worker = False  # a worker's channels dead-letter malformed tasks
         self._sockets: _WakeupSockets | None = None  # a connection that only publishes has none
 
@@ -144,14 +151,15 @@ class Transport(virtual.Transport):
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Let the worker's event loop deliver messages."""
         self.become_worker()
+        self.has_event_loop = True
         loop.add_reader(self.open_wakeup_socket(), self.on_readable, connection, loop)
 
     def on_readable(self, connection: Any, loop: Any) -> None:
-        """Deliver the messages that have arrived."""
+        """Deliver one message. The solo pool runs its task at once, and acknowledges it in the loop's next turn."""
         del connection, loop
         self._drain_wakeups()
-        while self._deliver_next():
-            pass
+        if self._deliver_next():
+            self.wake()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Deliver one message, for programs without an event loop.

@@ -87,15 +87,15 @@ class RaftqBroker(Connected, AsyncBroker):
         client = self._require_client()
         # By default, claims ignore priorities and take tasks in random order.
         await configure_priority_order(client, self._queue)
-        deliveries = self._deliveries = Deliveries(client, self._lease_s)
+        deliveries = self._deliveries = Deliveries(client, self._lease_s, self._open_client)
         claim = partial(client.claim, self._queue, lease=self._lease_s, wait=WAIT_S)
         description = f"a claim from {self._queue}"
         while True:
+            sent_s = client.clock.monotonic()
             tasks = await retry_until_resolved(
                 client.clock, description, lambda key: claim(idempotency_key=key)
             )
-            for task in tasks:
-                tag = deliveries.hold(task)
+            for tag, task in (await deliveries.hold_claimed(tasks, sent_s)).items():
                 if (message := self._parse_or_dead_letter(task, tag, deliveries)) is not None:
                     self._run_tracker.expect(message.task_id, tag)
                     acknowledge = partial(deliveries.finish_and_wait, tag)

@@ -14,7 +14,7 @@ class Connected:
 
     async def startup(self) -> None:
         """Create the client, which connects on first use."""
-        self._client = AsyncClient(self._url)
+        self._client = self._open_client()
         await super().startup()  # type: ignore[misc] # defined by the Taskiq base class
 
     async def shutdown(self) -> None:
@@ -23,6 +23,9 @@ class Connected:
         if self._client is not None:
             await self._client.close()
             self._client = None
+
+    def _open_client(self) -> AsyncClient:
+        return AsyncClient(self._url)
 
     def _require_client(self) -> AsyncClient:
         if self._client is None:

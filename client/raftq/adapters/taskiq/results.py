@@ -22,17 +22,17 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
 
     Args:
         url: the nodes; by default ``RAFTQ_URL``, or a node on this machine.
-        path: the namespace of the docs that hold the results.
+        path: the results are docs under ``PATH/raftq-results``.
         keep: how long a result is kept, 7 days at most; 0 means forever.
     """
 
     def __init__(
-        self, url: str | None = None, path: str = "/taskiq/results", *, keep: Duration = "1d"
+        self, url: str | None = None, path: str = "/taskiq", *, keep: Duration = "1d"
     ) -> None:
         if duration_ms(keep) > MAX_LEASE_MS:
             raise ValueError("results are kept for 7 days at most, or forever with keep=0")
         super().__init__(url)
-        self._docs = ExpiringDocs(path, duration_ms(keep))
+        self._docs = ExpiringDocs(f"{path}/raftq-results", duration_ms(keep))
 
     async def set_result(self, task_id: str, result: TaskiqResult[R]) -> None:
         """Store a result, retrying until a node responds, because Taskiq deletes the task even if this call fails.

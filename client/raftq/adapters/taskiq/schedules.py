@@ -5,7 +5,9 @@ Both label each task that they send with its tick, which identifies this run of 
 
 import contextlib
 import hashlib
+import logging
 import time
+from typing import Any
 
 from taskiq import ScheduledTask, ScheduleSource
 from taskiq.labels import parse_label, prepare_label
@@ -19,6 +21,8 @@ from raftq.model.docs import DocInsert
 
 PAGE_DOCS = 10_000  # the most docs that one request can list
 
+_log = logging.getLogger("raftq.adapters")
+
 
 class RaftqScheduleSource(Connected, ScheduleSource):
     """Stores schedules in a cluster.
@@ -27,15 +31,15 @@ class RaftqScheduleSource(Connected, ScheduleSource):
 
     Args:
         url: the nodes; by default ``RAFTQ_URL``, or a node on this machine.
-        path: the namespace of the docs that hold the schedules.
+        path: the schedules are docs in ``PATH/raftq-schedules``.
     """
 
-    def __init__(self, url: str | None = None, path: str = "/taskiq/schedules") -> None:
+    def __init__(self, url: str | None = None, path: str = "/taskiq") -> None:
         super().__init__(url)
-        self._path = path
+        self._path = f"{path}/raftq-schedules"
 
     async def get_schedules(self) -> list[ScheduledTask]:
-        """List all schedules."""
+        """List all schedules. An invalid one is skipped, with a warning."""
         client, start = self._require_client(), ""
         # A dict drops duplicates: each page begins with the last doc of the page before.
         values: dict[str, dict[str, object]] = {}
@@ -43,7 +47,7 @@ class RaftqScheduleSource(Connected, ScheduleSource):
             docs = await client.docs(self._path, key_start=start, limit=PAGE_DOCS)
             values |= {doc.key: doc.value for doc in docs}
             if len(docs) < PAGE_DOCS:
-                return [_schedule_of(value) for value in values.values()]
+                return [*filter(None, map(_schedule_of, values, values.values()))]
             start = docs[-1].key
 
     async def add_schedule(self, schedule: ScheduledTask) -> None:
@@ -120,8 +124,10 @@ def _value_of(schedule: ScheduledTask) -> dict[str, object]:
     return {**value, "labels": prepared}
 
 
-def _schedule_of(value: dict[str, object]) -> ScheduledTask:
-    labels = value["labels"]
-    assert isinstance(labels, dict)
-    parsed = {name: parse_label(text, type_) for name, (text, type_) in labels.items()}
-    return ScheduledTask.model_validate({**value, "labels": parsed})
+def _schedule_of(key: str, value: Any) -> ScheduledTask | None:
+    try:
+        parsed = {name: parse_label(text, type_) for name, (text, type_) in value["labels"].items()}
+        return ScheduledTask.model_validate({**value, "labels": parsed})
+    except Exception as error:  # noqa: BLE001 - the doc can have any value
+        _log.warning("the schedule %r is invalid, and is skipped: %r", key, error)
+        return None

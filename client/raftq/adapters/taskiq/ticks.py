@@ -66,7 +66,7 @@ class SentTicks:
     """
 
     def __init__(self, queue: str) -> None:
-        self._docs = ExpiringDocs(f"{queue}/ticks", MAX_LEASE_MS)
+        self._docs = ExpiringDocs(f"{queue}/raftq-ticks", MAX_LEASE_MS)
 
     async def insert_once(self, client: AsyncClient, tick: Tick, insert: Insert) -> None:
         """Insert the task and record its tick in one modification. Do nothing if the tick is a duplicate."""

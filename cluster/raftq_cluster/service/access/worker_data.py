@@ -4,7 +4,8 @@ Workers and clients believe these things, so a client that may only enqueue must
 
 - The tasks in some queues: finished jobs with their results, and schedules. The state machine
   knows these queues (``core.tables.task_state``), because a move can fill them too.
-- The docs with the records of functions.
+- The docs in a namespace such as ``APP/raftq-functions``, in which a later component begins with ``raftq-``: the
+  records of functions, and the bindings, results and schedules of adapters.
 - Some fields in the header of a job, the object under the key "#" of its value: its progress, result, and so on.
 
 ``tests/unit/service/test_forged_inserts.py`` takes these names from the client, and fails if it gets a new one.
@@ -17,7 +18,6 @@ import msgspec
 from msgspec import Raw
 
 from raftq.wire.job_header import HEADER
-from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.permissions import CHANGE, Grants, allows
 from raftq_cluster.core.tables.task_state import is_worker_queue
@@ -50,7 +50,7 @@ def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
 
 def is_worker_namespace(namespace: str) -> bool:
     """Return whether only workers may insert docs into a namespace."""
-    return namespace.lstrip("/").endswith(FUNCTIONS_SUFFIX)
+    return "/raftq-" in namespace.lstrip("/")
 
 
 def _has_fields(value: bytes, encoding: int) -> bool:
