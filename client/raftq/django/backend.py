@@ -4,8 +4,8 @@ In this module, a *task* is usually Django's: a function with ``@task``. Each of
 which looks up a task and calls it. So the queue's limits and priorities hold across ``def`` and ``async def`` tasks.
 ``send_mail.enqueue("ada")`` becomes a job with the arguments ``TaskReference(path="shop.send_mail", …), ["ada"], {}``.
 
-Any client that may insert can write such a job. So nothing is ever imported by a name in it: tasks and exception classes
-are looked up in the modules that are loaded.
+Any client that may insert can write such a job. So a name in it imports only a module of an installed app. Other tasks,
+and all exception classes, are looked up in the modules that are loaded.
 
 Django's ``TaskResult`` is not stored. It is built from the job whenever Django needs one.
 
@@ -16,28 +16,33 @@ import json
 import re
 import sys
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
+from importlib import import_module
 from inspect import iscoroutinefunction
 from typing import Any, Final, TypeAlias
+from weakref import WeakValueDictionary
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, connections
-from django.utils.module_loading import autodiscover_modules
+from django.db import close_old_connections, connections, transaction
 
 from raftq.app import App
+from raftq.django import enqueuing
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import JobFunction, current_job
-from raftq.jobs.definition import active_run, inline_runner, spec_of
+from raftq.jobs.batch import current_batch
+from raftq.jobs.definition import RunningJob, active_run, inline_runner, spec_of
 from raftq.jobs.functions import enqueue_prepared, prepare
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.wire.job_header import read_header
 from raftq.wire.jobs import FUNCTION_HEADER
+from raftq.worker.completions import Kind
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject
 from raftq.worker.loop_calls import run_in_worker_loop
@@ -77,6 +82,7 @@ _STATUSES: Final = {
     "failed": TaskResultStatus.FAILED,
     "cancelled": TaskResultStatus.FAILED,
 }
+_CANCELLED: Final = "the task was cancelled"
 _FINAL_STATUSES: Final = {TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED}
 
 _apps: Final[dict[str, App]] = {}
@@ -103,14 +109,17 @@ class TaskReference:
         self.load()
 
     def load(self) -> Task:
-        """Return the task. It must be in a module that is loaded, or in the module ``tasks`` of an installed app."""
-        task = _find_loaded(self.path)
-        if task is None and apps.ready:
-            autodiscover_modules("tasks")
+        """Return the task. It must be in a module that is loaded, or belongs to an installed app."""
+        task, module = _find_loaded(self.path), self.path.rpartition(".")[0]
+        if task is None and _is_of_installed_app(module):
+            try:
+                import_module(module)
+            except (Exception, SystemExit) as error:
+                raise TypeError(f"this code has no task {self.path}: {error!r}") from error
             task = _find_loaded(self.path)
         if task is None:
             raise TypeError(
-                f"this code has no task {self.path}: define it in the module tasks of an installed app,"
+                f"this code has no task {self.path}: define it in a package of INSTALLED_APPS,"
                 " or import its module in AppConfig.ready()"
             )
         if not issubclass(type(task), Task):  # isinstance would evaluate a lazy object
@@ -129,6 +138,12 @@ class _TaskError(TaskError):
         raise ImportError(f"{self.exception_class_path} is not a loaded exception class")
 
 
+def _is_of_installed_app(module: str) -> bool:
+    """Return whether a module is in a package of ``INSTALLED_APPS``, and is not a program such as ``__main__``."""
+    is_library = not any(name.startswith("__") for name in module.split("."))
+    return is_library and apps.apps_ready and apps.get_containing_app_config(module) is not None
+
+
 def _find_loaded(path: str) -> Any:
     """Return the object at a dotted path, or None. No code runs, not even a module's ``__getattr__``."""
     module, _, name = path.rpartition(".")
@@ -145,7 +160,7 @@ class RaftqBackend(BaseTaskBackend):
     """Runs the tasks of a Django project on raftq.
 
     ``OPTIONS`` can have ``url`` and ``path``, as for :class:`raftq.App`, and the options of ``@app.job``, such as
-    ``attempts``. If ``database`` is the alias of the PostgreSQL database in which raftq stores its tasks, tasks are
+    ``attempts`` (default 1). If ``database`` is the alias of the PostgreSQL database in which raftq stores its tasks, tasks are
     enqueued in that database's transactions. With ``bind_queues``, a task runs only in the queue and on the backend
     that its ``@task`` names. If ``enqueue_on_commit`` is false, tasks do not wait for other transactions.
     """
@@ -165,9 +180,10 @@ class RaftqBackend(BaseTaskBackend):
         # With setdefault, two threads get the same app. The app calls ``_run`` of the first backend, in
         # any thread, so that method must use no state that belongs to a thread.
         self.app = _apps.get(key) or _apps.setdefault(key, self._new_app())
+        self._uncommitted = WeakValueDictionary[str, enqueuing.Uncommitted]()  # by id
 
     def _new_app(self) -> App:
-        options = {"keep": "1d", "order": "priority"} | self.options
+        options = {"attempts": 1, "keep": "1d", "order": "priority"} | self.options
         for own in ("database", "bind_queues", "enqueue_on_commit"):  # the rest goes to app.job
             options.pop(own, None)
         app = App(options.pop("path", f"/django/{self.alias}"), options.pop("url", None))
@@ -179,6 +195,7 @@ class RaftqBackend(BaseTaskBackend):
         """Enqueue a task. When the call returns, a majority of the nodes has it on disk.
 
         In ``atomic()``, the task is enqueued at the commit, which raises any RaftqError, and not after a rollback.
+        ``task_enqueued`` is sent before this call returns, and before a worker starts the task.
 
         Raises:
             InvalidTask: the backend does not run such a task.
@@ -186,19 +203,35 @@ class RaftqBackend(BaseTaskBackend):
             ValueError: the arguments contain NaN, infinity, or bytes that are not UTF-8.
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
+        database = self.options.get("database")
+        waiting = enqueuing.open_transactions()
+        if not self.options.get("enqueue_on_commit", True):
+            waiting &= {database}
+        if database and not waiting and connections[database].get_autocommit():
+            with transaction.atomic(database):  # so that the signal precedes the task's start
+                return self.enqueue(task, args, kwargs)
         function, job_args = self._prepare(task, args, kwargs)
         job, insert = prepare(function, job_args, {})
         insert = replace(insert, headers={FUNCTION_HEADER: task.module_path})
         result = self._build_result(ref_of(job).id, job_args)
-
-        def send() -> None:
-            enqueue_prepared(job, insert)
-            task_enqueued.send_robust(type(self), task_result=result)
-
-        if self.options.get("enqueue_on_commit", True):
-            _after_commit(send, unless_in=self.options.get("database"))
+        store = partial(enqueue_prepared, job)
+        announce = partial(task_enqueued.send_robust, type(self), task_result=result)
+        if is_heard := enqueuing.has_receivers(task_enqueued):
+            announce = partial(enqueuing.in_savepoints, announce)
+        if waiting:
+            on_commit: Callable[[], object] = partial(store, insert)
+            if database in waiting:  # the task is a part of that transaction
+                store(insert)
+                waiting, on_commit = {database}, lambda: None
+            self._uncommitted[result.id] = enqueuing.Uncommitted(copy(result), waiting, on_commit)
+            announce()
+        elif is_heard and not database and current_batch.get() is None:
+            enqueuing.store_and_announce(self.app.client, insert, store, announce)
+            if runner := inline_runner(self.app):
+                runner.run_ready()
         else:
-            send()
+            store(insert)
+            announce()
         return result
 
     def _prepare(
@@ -246,6 +279,8 @@ class RaftqBackend(BaseTaskBackend):
             TaskResultDoesNotExist: there is no such task, or its result is no longer kept.
             TypeError: this code does not have the task.
         """
+        if (uncommitted := self._uncommitted.get(result_id)) and uncommitted.is_waiting():
+            return copy(uncommitted.result)
         try:
             function = self.app.find(result_id).function
             stored_job = self.app.client.task(result_id)
@@ -253,7 +288,7 @@ class RaftqBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(result_id) from error
         state = stored_job.state
         status = _STATUSES.get(state, TaskResultStatus.READY)
-        error_text = "the task was cancelled" if state == "cancelled" else stored_job.err
+        error_text = _CANCELLED if state == "cancelled" else stored_job.err
         header = read_header(stored_job.value)
         runs = list(header.runs)
         if state == "running" and not runs:  # the worker has not written the run yet
@@ -281,23 +316,19 @@ class RaftqBackend(BaseTaskBackend):
             return async_to_sync(self._arun)(task, args, kwargs)
         result = self._start_run((task, args, kwargs))
         try:
-            returned = _encode_result(result.task.func(*_positional_args(result), **kwargs))
-        except (Exception, SystemExit) as error:
-            self._finish_run(result, error)
-            raise
-        self._finish_run(result, returned=returned)
-        return returned
+            return self._succeed(result, result.task.func(*_positional_args(result), **kwargs))
+        finally:
+            close_old_connections()
 
     async def _arun(self, task: TaskReference, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        """Run an ``async def`` task in the worker's event loop. Signals are sent from Django's sync thread."""
+        """Run an ``async def`` task in the worker's event loop."""
         result = await sync_to_async(self._start_run)((task, args, kwargs))
         try:
-            returned = _encode_result(await result.task.func(*_positional_args(result), **kwargs))
-        except (Exception, SystemExit) as error:
-            await sync_to_async(self._finish_run)(result, error)
-            raise
-        await sync_to_async(self._finish_run)(result, returned=returned)
-        return returned
+            return self._succeed(
+                result, await result.task.func(*_positional_args(result), **kwargs)
+            )
+        finally:
+            await sync_to_async(close_old_connections)()
 
     def _start_run(self, job_args: _Arguments) -> TaskResult:
         """Record this run in the job's header, and send ``task_started``."""
@@ -309,25 +340,33 @@ class RaftqBackend(BaseTaskBackend):
         runs = [*read_header(current.task.value).runs, (self.app.client.clock.time_ms(), worker)]
         if len(runs) > MAX_RUNS:
             del runs[1]  # the first run stays, because it gives ``started_at``
-        run = active_run.get()
-        assert run is not None
-        run.state().store(RUNS, runs)
+        _running_job().store(RUNS, runs)
         result = self._build_result(
             current.id, job_args, runs=runs, status=TaskResultStatus.RUNNING
         )
+        _running_job().after_commit(partial(self._send_finished, result, None))
         task_started.send_robust(type(self), task_result=result)
         return result
 
-    def _finish_run(
-        self, result: TaskResult, error: BaseException | None = None, *, returned: Any = None
+    def _succeed(self, result: TaskResult, value: Any) -> Any:
+        """Return the encoded value that a task has returned, and keep it for ``task_finished``."""
+        returned = _encode_result(value)
+        _running_job().after_commit(partial(self._send_finished, result, returned))
+        return returned
+
+    def _send_finished(
+        self, result: TaskResult, returned: Any, kind: Kind, error: BaseException | None
     ) -> None:
-        """Send ``task_finished``, unless the task will be retried, and close old database connections."""
-        if error is None or current_job().is_final(error):
-            status = TaskResultStatus.SUCCESSFUL if error is None else TaskResultStatus.FAILED
-            errors = [] if error is None else [_parse_error(format_error(error))]
-            result = replace(result, status=status, finished_at=self._now(), errors=errors)
-            object.__setattr__(result, "_return_value", returned)  # replace() cannot set it
-            task_finished.send_robust(type(self), task_result=result)
+        """Send ``task_finished`` for an outcome that is stored, unless the task will run again."""
+        if kind in ("retried", "released"):
+            return
+        status, errors = TaskResultStatus.SUCCESSFUL, []
+        if kind != "done":
+            text = _CANCELLED if error is None else format_error(error)
+            status, errors = TaskResultStatus.FAILED, [_parse_error(text)]
+        finished = replace(result, status=status, finished_at=self._now(), errors=errors)
+        object.__setattr__(finished, "_return_value", None if errors else returned)
+        task_finished.send_robust(type(self), task_result=finished)
         close_old_connections()
 
     def _build_result(
@@ -371,20 +410,10 @@ class RaftqBackend(BaseTaskBackend):
         return _to_datetime(self.app.client.clock.time_ms())
 
 
-def _after_commit(action: Callable[[], None], *, unless_in: str | None) -> None:
-    """Call ``action`` when all open transactions have committed; at once if the database ``unless_in`` has one."""
-    waiting = {one.alias for one in connections.all(initialized_only=True) if one.in_atomic_block}
-
-    def on_commit(alias: str) -> None:
-        waiting.discard(alias)
-        if not waiting:
-            action()
-
-    if not waiting or unless_in in waiting:
-        action()
-    else:
-        for alias in waiting:
-            connections[alias].on_commit(partial(on_commit, alias))
+def _running_job() -> RunningJob:
+    run = active_run.get()
+    assert run is not None
+    return run.state()
 
 
 def _as_json(value: Any) -> Any:

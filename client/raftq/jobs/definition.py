@@ -167,6 +167,8 @@ class RunningJob(Protocol):
 
     def store(self, name: str, value: object) -> None: ...
 
+    def after_commit(self, callback: Callable[[Any, BaseException | None], None]) -> None: ...
+
 
 class ActiveRun(Protocol):
     """A run of a job. It creates both objects on demand, because few functions need them."""

@@ -5,6 +5,7 @@ runs. Follow-ups and other changes are only collected, and become part of the fi
 ``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 """
 
+from collections.abc import Callable
 from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
@@ -123,6 +124,10 @@ class RunState:
             self._base_value = job_state.base_value(self.task)
         header = {**self._base_value[HEADER], **self.new_fields}
         self.context.change_value({**self._base_value, HEADER: header})
+
+    def after_commit(self, callback: Callable[[Any, BaseException | None], None]) -> None:
+        """Set the run's ``HandlerChannel.after_commit``."""
+        channel_of(self.context).after_commit = callback
 
     def emit(self, chunk: object) -> None:
         """Queue a chunk for the job's stream."""

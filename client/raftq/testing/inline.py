@@ -27,7 +27,7 @@ from raftq.model.tasks import Task
 from raftq.testing.jobs import InMemoryApp
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.worker.exceptions import IncompatibleCode, Snooze, only_error
-from raftq.worker.handlers import Context, Handler, uses_context_call
+from raftq.worker.handlers import Context, Handler, channel_of, uses_context_call
 from raftq.worker.interrupts import FunctionStopped
 from raftq.worker.worker import Worker
 
@@ -160,7 +160,16 @@ class InlineJobs(InMemoryApp):
         def run_sync(task: Task, context: Context) -> Any:
             with self._recording_error(task):
                 call = partial(handler, task, context)
-                return call() if calls is None else _call_in_thread(calls, call)
+                if calls is None:
+                    return call()
+                try:
+                    return _call_in_thread(calls, call)
+                finally:
+                    channel = channel_of(context)
+                    if after := channel.after_commit:
+                        channel.after_commit = lambda *args: _call_in_thread(
+                            calls, partial(after, *args)
+                        )
 
         return run_async if isinstance(function, AsyncFunction) else run_sync
 

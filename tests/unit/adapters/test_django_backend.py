@@ -3,14 +3,18 @@
 import asyncio
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from threading import Thread, get_ident
 from typing import Any
+from unittest.mock import Mock
 
 import django
 import msgspec
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
@@ -34,11 +38,11 @@ if not settings.configured:  # before the first @task
 if django.VERSION >= (6,):
     from django.tasks import TaskResultStatus, task, task_backends
     from django.tasks.exceptions import TaskResultDoesNotExist
-    from django.tasks.signals import task_finished, task_started
+    from django.tasks.signals import task_enqueued, task_finished, task_started
 else:
     from django_tasks import TaskResultStatus, task, task_backends
     from django_tasks.exceptions import TaskResultDoesNotExist
-    from django_tasks.signals import task_finished, task_started
+    from django_tasks.signals import task_enqueued, task_finished, task_started
 
 import raftq
 from raftq.cli.documents import job_document
@@ -244,11 +248,11 @@ def test_async_task_uses_database_connection_of_test() -> None:
 
 
 def test_backend_shares_one_connection_across_threads() -> None:
-    apps = [task_backends["default"].app]
-    thread = Thread(target=lambda: apps.append(task_backends["default"].app))
+    found = [task_backends["default"].app]
+    thread = Thread(target=lambda: found.append(task_backends["default"].app))
     thread.start()
     thread.join()
-    assert apps[0] is apps[1]
+    assert found[0] is found[1]
 
 
 def test_backend_requires_queue_names() -> None:
@@ -324,3 +328,120 @@ def test_bind_queues_runs_task_only_in_its_own_queue(
     jobs.advance()
     assert seen == [(("own",), {})]
     assert echo.get_result(forged).status == TaskResultStatus.FAILED
+
+
+def test_backend_runs_failing_task_once_by_default() -> None:
+    backend = RaftqBackend("default", {"QUEUES": ["mails"], "OPTIONS": {"path": "/once"}})
+    with InMemoryApp(backend.app) as jobs:
+        id_ = backend.enqueue(fail, [], {}).id
+        jobs.advance("1m")
+        result = backend.get_result(id_)
+    assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
+
+
+def test_worker_finds_task_in_any_module_of_installed_app(
+    jobs: InMemoryApp, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "blog").mkdir()
+    (tmp_path / "blog/emails.py").write_text(
+        f"from {__name__} import task\n@task\ndef one(): return 1"
+    )
+    (tmp_path / "blog/broken.py").write_text("raise SystemExit")
+    (tmp_path / "blog/__main__.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(apps, "app_configs", {"blog": AppConfig.create("blog")})
+    monkeypatch.setattr(apps, "apps_ready", True)
+    found = forge("/site/default", "blog.emails.one")
+    for path in ("blog.broken.one", "blog.__main__.one", "blog.missing.one"):
+        with pytest.raises(TypeError, match=f"no task {path}"):
+            echo.get_result(forge("/site/default", path))
+    jobs.advance()
+    assert task_backends["default"].get_result(found).return_value == 1
+    assert "blog.__main__" not in sys.modules
+
+
+@pytest.mark.parametrize("inner", ["default", "other"])
+@pytest.mark.usefixtures("jobs")
+def test_get_result_finds_task_of_open_transaction_until_rollback(inner: str) -> None:
+    with transaction.atomic():
+        kept = echo.enqueue(1)
+        with transaction.atomic(inner):
+            dropped = echo.enqueue(2)
+            assert echo.get_result(dropped.id) == dropped
+            transaction.set_rollback(True, inner)
+        with pytest.raises(TaskResultDoesNotExist):
+            echo.get_result(dropped.id)
+        kept.refresh()
+        assert kept.status == TaskResultStatus.READY
+    assert echo.get_result(kept.id) == kept
+
+
+@pytest.fixture
+def signals() -> Iterator[list[tuple[str, str, str]]]:
+    """Each signal's name, with the status that it has and the one that is stored."""
+    heard: list[tuple[str, str, str]] = []
+
+    def hear(name: str, task_result: Any, **_: Any) -> None:
+        heard.append((name, task_result.status, task_result.task.get_result(task_result.id).status))
+
+    named = {"enqueued": task_enqueued, "started": task_started, "finished": task_finished}
+    for name, signal in named.items():
+        signal.connect(partial(hear, name), weak=False, dispatch_uid=name)
+    yield heard
+    for name, signal in named.items():
+        signal.disconnect(dispatch_uid=name)
+
+
+@task
+def give_text(length: int) -> str:
+    return "x" * length
+
+
+@pytest.mark.parametrize(("length", "end"), [(1, "SUCCESSFUL"), (2**21, "FAILED")])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_signals_follow_stored_states(
+    jobs: InMemoryApp, signals: list[Any], length: int, end: str, in_transaction: bool
+) -> None:
+    def work_meanwhile(**_: Any) -> None:
+        jobs.advance()
+        assert [name for name, _, _ in signals] == ["enqueued"]
+        seen.append("not started")
+
+    task_enqueued.connect(work_meanwhile)
+    with transaction.atomic() if in_transaction else nullcontext():
+        give_text.enqueue(length)
+    task_enqueued.disconnect(work_meanwhile)
+    jobs.advance()
+    assert seen == ["not started"]
+    assert signals == [
+        ("enqueued", "READY", "READY"),
+        ("started", "RUNNING", "RUNNING"),
+        ("finished", end, end),
+    ]
+
+
+def test_signals_of_inline_task_come_in_order_in_thread_of_test(signals: list[Any]) -> None:
+    def note_thread(**_: Any) -> None:
+        threads.append(get_ident())
+
+    threads: list[int] = []
+    task_finished.connect(note_thread)
+    with task_backends["default"].app.inline():
+        echo.enqueue()
+    assert [name for name, _, _ in signals] == ["enqueued", "started", "finished"]
+    assert threads == [get_ident()]
+
+
+@pytest.mark.usefixtures("signals")
+def test_enqueue_stops_delaying_tasks_that_it_may_not_release(
+    jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("raftq.django.enqueuing._may_not_release", set())
+    monkeypatch.setattr(raftq.Client, "modify", Mock(side_effect=raftq.PermissionDenied("change")))
+    echo.enqueue("first")
+    echo.enqueue("second")
+    jobs.advance()
+    assert seen == [(("second",), {})]
+    jobs.advance("1m")
+    assert len(seen) == 2
+    assert "task_enqueued can come after task_started" in caplog.text
