@@ -1,0 +1,1 @@
+"""The same applications on raftq and on the backends that it replaces."""

@@ -1,0 +1,1 @@
+"""A Django app whose tasks are not in a module named tasks."""
