@@ -34,7 +34,7 @@ class AttemptThreads:
     __slots__ = ("contexts", "futures", "is_interrupted", "started")
 
     def __init__(self) -> None:
-        self.is_interrupted = False  # set by whoever interrupts the function
+        self.is_interrupted = False  # set by the code that interrupts the function
         self.futures: set[futures.Future[Any]] = set()
         self.contexts: WeakValueDictionary[int, Context] | None = None  # by identity; rarely needed
         self.started: set[threading.Thread] = set()
