@@ -105,7 +105,7 @@ class DaemonThreads:
         else:
             thread = threading.Thread(target=self._work, name=_IDLE_NAME, daemon=_DAEMON)
             try:
-                thread.start()
+                contextvars.Context().run(thread.start)  # it does not belong to the calling attempt
             except RuntimeError:
                 if self._thread_count:
                     return  # the existing threads will run the call
