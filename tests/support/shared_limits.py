@@ -149,7 +149,7 @@ _NOT_SHARED: Final = """
     service.diagnostics.failure_causes MAX_OTHERS MAX_DONE MAX_VALUE_BYTES MAX_FIELDS MAX_TEXT MAX_CHANGES
     service.diagnostics.failure_causes MAX_TRAITS MAX_P_VALUE
     service.diagnostics.task_problems MAX_EXAMINED MAX_EXAMPLES MAX_DEPTH
-    service.diagnostics.waiting_reasons MAX_AWAITED MAX_CLAIMED_TASKS
+    service.diagnostics.waiting_reasons MAX_AWAITED MAX_CLAIMED_TASKS MAX_DEPTH MAX_COMPARED
     service.events.rates MAX_SECONDS
     service.events.releases MAX_PERIODS
     service.events.view MAX_SCAN_EVENTS MAX_SCANS

@@ -89,8 +89,8 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
         state = state.replace("ready", "waiting")
     if reason.code == "failed":
         state = "failed"
-    elif is_blocked_or_ready or is_in_progress:
-        state = f"{task.state if is_in_progress else state}: {printable(reason.text)}"
+    elif is_blocked_or_ready or is_in_progress or reason.code == "snoozed":
+        state = f"{state if is_blocked_or_ready else task.state}: {printable(reason.text)}"
     elif not has_lease(task, now_ms):
         state = f"waiting, due {state}"
     yield "state", state

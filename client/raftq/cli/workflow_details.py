@@ -86,15 +86,19 @@ def _state_text(step: "TimelineStep") -> str:
         return "enqueued" if is_enqueued else f"{step.state} after {took}{queued}"
     if step.kind == "timer":
         return f"until {local_clock(step.arguments)}"
+    why = f": {step.reason}" if step.reason else ""
     if step.retry_at:
-        return f"retry due {local_clock(step.retry_at)}"
-    return (step.child_state or "open") + queued
+        return f"retry due {local_clock(step.retry_at)}{why}"
+    due = f", due {local_clock(step.due)}" if step.due else ""
+    return f"{step.child_state or 'open'}{queued}{why}{due}"
 
 
 def _map_line(map_: "TimelineMap", first: int, workflow: "WorkflowReport") -> str:
     counts = {"open": map_.open, "failed": map_.failed, "cancelled": map_.cancelled}
     text = f"{first:>3}  map {map_.name}  {map_.done} of {map_.items} done"
     text += "".join(f", {count} {state}" for state, count in counts.items() if count)
+    if waiting := next((it for it in workflow.steps if it.map == map_.number and it.reason), None):
+        text += f"  step {waiting.number} is {_state_text(waiting)}"
     if map_.ended:
         text += f" after {format_duration(max(0, map_.ended - map_.started))}"
     if map_.slowest:

@@ -10,7 +10,7 @@ Times are in ms since the epoch.
 
 from typing import Annotated, Final, Literal, TypeAlias
 
-from msgspec import Meta, field
+from msgspec import Meta, Struct, field
 
 from raftq.wire.documents import Document, ExactNames, Id, Prefixes, QueueName, Reply, TopLevelReply
 
@@ -192,6 +192,7 @@ ReasonCode: TypeAlias = Literal[
     "suspended",  # it is a workflow that waits for a signal, a child or a timer
     "delayed",  # its arrival time has not come
     "paused",  # its queue is paused
+    "snoozed",  # a worker has snoozed it
     "max_running",  # this and the next three: the queue's setting of that name allows no claim now
     "max_running_per_group",
     "rate",
@@ -202,6 +203,16 @@ ReasonCode: TypeAlias = Literal[
 
 OTHER_CODE_SUFFIX: Final = "is waiting for a worker with compatible code"
 """How messages describe the reason code ``incompatible``."""
+
+
+MAX_SNOOZE_REASON_BYTES: Final = 200  # so that a full store still takes it
+
+
+class Snoozed(Struct):
+    """The status of a task whose worker has snoozed it with a reason. It is out of date once the task has more ``claims``."""
+
+    reason: str
+    claims: int
 
 
 class ReasonRequest(Document):

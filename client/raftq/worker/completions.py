@@ -16,6 +16,8 @@ from msgspec import UNSET
 
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Change, Delete, Modification, Target, Task
+from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES, Snoozed
+from raftq.wire.printable import printable
 from raftq.worker.error_text import truncate
 from raftq.worker.exceptions import IncompatibleCode, Snooze
 from raftq.worker.handlers import HandlerFunction
@@ -102,9 +104,17 @@ def _update_own_delete(delete: Task | Target | Delete, version: int) -> Target |
     return Target(delete.id, version)
 
 
+def snooze_reason(snooze: Snooze) -> str:
+    """Return the reason of a snooze as it is stored: one short, printable line."""
+    text = printable(str(snooze.reason)).encode(errors="replace")
+    return text[:MAX_SNOOZE_REASON_BYTES].decode(errors="ignore")
+
+
 def postpone(task: Task, snooze: Snooze, emits: list[Emit]) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
     change = _release_change(task, snooze.delay_ms)
+    if reason := snooze_reason(snooze):
+        change = replace(change, status=Snoozed(reason, task.claims))
     if isinstance(snooze, IncompatibleCode):
         # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
         err, is_unstarted = truncate(str(snooze)), task.claims == 1

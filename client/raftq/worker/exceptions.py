@@ -53,11 +53,15 @@ class NoCompatibleCode(CannotContinue):
 
 
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
-    """Raise this to run the task or job again after ``delay``, without counting a failure."""
+    """Raise this to run the task or job again after ``delay``, without counting a failure.
 
-    def __init__(self, delay: Duration) -> None:
+    ``reason``, of which 200 bytes are kept, tells operators why.
+    """
+
+    def __init__(self, delay: Duration, *, reason: str = "") -> None:
         super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
+        self.reason = reason
 
 
 class IncompatibleCode(Snooze):
@@ -67,7 +71,8 @@ class IncompatibleCode(Snooze):
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
-        Exception.__init__(self, err)  # not the message of Snooze
+        super().__init__(0)
+        self.args = (err,)  # not the message of Snooze
         self.delay_ms = delay_ms
         self.value = value
 

@@ -22,6 +22,7 @@ from raftq.jobs.streams import encode_chunk
 from raftq.transport.backoff import Backoff
 from raftq.wire.journal import entries as wire
 from raftq.worker.attempt_threads import AttemptThreads
+from raftq.worker.completions import snooze_reason
 from raftq.worker.contexts import running_task
 from raftq.worker.deadlines import Limit
 from raftq.worker.error_text import headline
@@ -322,7 +323,7 @@ class Attempt:
         if self._is_final(error):
             return self._failed(error)
         if isinstance(error, Snooze):
-            return wire.Retry(number, error.delay_ms)
+            return wire.Retry(number, error.delay_ms, snooze_reason=snooze_reason(error))
         pause_ms = error.delay_ms if isinstance(error, RetryError) else None
         if pause_ms is None:
             backoff = Backoff(

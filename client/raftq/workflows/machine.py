@@ -95,7 +95,7 @@ class Command(OrderedFuture):
     result_bytes = 0
     at = 0  # when the timer fires, or the next attempt begins
     failures = 0
-    last_error = ""
+    last_error = snooze_reason = ""
     crashes = 0
     must_stop = False
     can_resume = False  # whether it is a failed child workflow that a requeue can continue
@@ -773,6 +773,7 @@ class WorkflowMachine:
         command = self.open[retry.number]
         command.failures += bool(retry.error)
         command.last_error = retry.error or command.last_error
+        command.snooze_reason = retry.snooze_reason
         command.at = self.loop.now_ms + retry.pause_ms
 
     def _on_requeued(self, requeued: wire.Requeued) -> None:

@@ -37,6 +37,7 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
         children=[it.row.child for it in commands if it.kind in CHILD_KINDS][:MAX_LISTED],
         until=min((max(1, it.at) for it in commands if it.kind in ("timer", "step")), default=0),
         steps=list(dict.fromkeys(running))[:_MAX_STEPS],
+        snooze_reason="" if is_held else next(filter(None, (it.snooze_reason for it in steps)), ""),
         refused=machine.backlog.flooded(),
     )
     if (total := counts.total()) > 1:

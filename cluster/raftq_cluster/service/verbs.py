@@ -31,6 +31,7 @@ from raftq.wire import (
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
 from raftq.wire.verbs import SPECS
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.api import (
     FIRST_PAGE,
     AddMember,
@@ -54,6 +55,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
+from raftq_cluster.service.diagnostics.workflow_reports import explain_children
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.jobs import actions, listing
@@ -384,6 +386,12 @@ async def _job(service: ServiceApi, document: wire.JobRequest, fmt: Format) -> R
         request = wire.TaskRequest(id=document.id, newer_than=task.version, wait_ms=left_ms)
 
 
+async def _workflows(service: ServiceApi, document: WorkflowsRequest, fmt: Format) -> Result:
+    index, reply = await workflow_actions.read(_call_by_name, service, document, fmt)
+    await explain_children(service, reply)
+    return index, reply
+
+
 async def _reason(service: ServiceApi, document: diagnosis.ReasonRequest, _: Format) -> Result:
     check_id(document.id)
     query = _one_task(document.id, omit_values=True)
@@ -602,7 +610,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("logs", _logs, Forward(by_id="id")),
     AsyncVerb(
         "workflows",
-        partial(workflow_actions.read, _call_by_name),
+        _workflows,
         Forward(
             local_with=("id", "key"),
             by_queue="workflow",

@@ -97,7 +97,7 @@ async def test_incompatible_job_deadline_resets_after_function_starts(old, new, 
         await until(lambda: newer.stats.released)
     assert "incompatible_since" not in header_of(await client.task(job.id))
     status = await job.astatus()
-    assert (status.error, status.reason[:12]) == ("", "it is due in")
+    assert (status.error, status.reason[:13]) == ("", "it is snoozed")
     async with serving(old.worker(client=client)):
         await clock.advance(2 * HOUR_MS + 60_000)
         assert (await job.astatus()).state == "retrying"

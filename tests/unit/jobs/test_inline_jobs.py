@@ -93,7 +93,7 @@ def test_inline_job_without_keep_is_not_found() -> None:
 def test_inline_snoozed_job_stays_scheduled() -> None:
     job = put_off.enqueue()
     assert job.status().state == "scheduled"
-    with pytest.raises(TimeoutError, match="has not finished yet: it is due in"):
+    with pytest.raises(TimeoutError, match="has not finished yet: it is snoozed"):
         job.result()
     assert ran == ["put off"]
     assert job.cancel()

@@ -187,7 +187,11 @@ async def test_snooze_reschedules_job_without_using_attempt() -> None:
     job = await fail.aenqueue("later")
     await clock.advance(599_000)
     status = await job.astatus()
-    assert (status.state, status.reason, status.attempt) == ("scheduled", "it is due in 1s", 0)
+    assert (status.state, status.reason, status.attempt) == (
+        "scheduled",
+        "it is snoozed for another 1s",
+        0,
+    )
     await clock.advance(1_000)
     assert runs == ["later", "later"]
 

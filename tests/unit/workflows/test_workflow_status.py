@@ -68,7 +68,7 @@ def test_status_names_what_a_suspended_workflow_waits_for(app, jobs):
     jobs.advance()
     assert shown(handle) == ("suspended", "sleeping for another 1h00m")
     jobs.advance("1h")
-    assert shown(handle) == ("suspended", f"waiting for child {handle.read().steps[-1].child}")
+    assert shown(handle) == ("suspended", "waiting for pack: no worker is polling /shop/pack")
 
 
 def test_workflow_that_awaits_a_signal_beside_a_running_step_is_listed(app, jobs, log, monkeypatch):
@@ -103,7 +103,10 @@ def test_status_counts_the_children_of_each_map(app, jobs):
 
     handle = scan.enqueue()
     jobs.advance()
-    assert shown(handle) == ("suspended", "3 of 7 children done, 1 failed")
+    assert shown(handle) == (
+        "suspended",
+        "3 of 7 children done, 1 failed; waiting for ocr: it is snoozed for another 1h00m",
+    )
     first, second = handle.read().maps
     assert (first.name, first.items, first.done, bool(first.ended)) == ("/shop/ocr", 2, 2, True)
     assert (second.items, second.done, second.failed, second.open, second.ended) == (7, 3, 1, 1, 0)

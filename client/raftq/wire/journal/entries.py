@@ -231,6 +231,7 @@ class Retry(CommandEvent):
 
     pause_ms: int
     error: str = ""
+    snooze_reason: str = ""
 
 
 class Requeued(CommandEvent):
@@ -376,6 +377,8 @@ class Waits(Struct, omit_defaults=True):
     problem: StuckReason | None = None
     steps: list[str] = field(default_factory=list)
     """The names of the steps that run, or have snoozed."""
+    snooze_reason: str = ""
+    """The first reason that one of them has given for its snooze."""
     failing: FailingStep | None = None
     """Of the steps that are retried, the one with the most failures."""
     children_total: int = 0
@@ -510,6 +513,10 @@ class TimelineStep(Struct, kw_only=True):
     """For an open step that has failed or snoozed, when its latest or next attempt is due."""
     child_state: str = ""
     """For an open child, the state of its task."""
+    reason: str = ""
+    """Why an open child is not running, for the first 100; or the reason of an open step's snooze."""
+    due: int = 0
+    """When such a child runs next, if that is known."""
 
 
 class TimelineMap(Struct, kw_only=True):
@@ -675,6 +682,7 @@ class _Maps:
 
 def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
     step.retry_at = _as_time(time + event.pause_ms) if isinstance(event, Retry) else 0
+    step.reason = event.snooze_reason[:_MAX_NAME_CHARS] if isinstance(event, Retry) else ""
     if isinstance(event, Done | Failed) and event.ran is not None:
         # The workflow may have woken up much later.
         step.began, time = _as_time(event.ran[0]), _as_time(sum(event.ran))

@@ -38,7 +38,8 @@ function barsOf(step) {
 function noteOf(step, steps) {
   const { retries = [], attempts = retries.length + 1 } = step
   if (step.error) return headlineOf(step.error)
-  if (isSnoozed(step)) return `snoozed until ${formatTime(step.retry_at, now())}`
+  if (isSnoozed(step)) return `snoozed until ${formatTime(step.retry_at, now())}${step.reason ? ` (${step.reason})` : ''}`
+  if (step.reason && step.child_state) return `${step.child_state}: ${step.reason}`
   if (step.state === 'open' && retries.length) return `attempt ${attempts - 1}: ${retries.at(-1).error}`
   return [
     step.undoes && `compensates ${shortName(nameOf(steps[step.undoes - 1] ?? { kind: 'a step' }))}`,
@@ -110,6 +111,7 @@ function mapRow({ number, name, items, started, ended, open, done, failed, cance
   const children = steps.filter((step) => step.map === number)
     .map((step, n) => ({ ...stepRow(step, steps), name: `${shortName(name)} #${n + 1}` }))
   const slow = children.find(({ step }) => step.number === slowest)
+  const waiting = children.findIndex(({ step }) => step.reason)
   const counts = [
     `${exact(done ?? 0)} of ${exact(items)} done`, failed && `${exact(failed)} failed`, cancelled && `${exact(cancelled)} cancelled`,
   ].filter(Boolean).join(', ')
@@ -117,7 +119,7 @@ function mapRow({ number, name, items, started, ended, open, done, failed, cance
     id: `map ${number}`,
     name: `${shortName(name)} × ${exact(items)}`,
     mark: (open && 'running') || (failed && 'failed') || (cancelled && 'cancelled') || 'finished',
-    note: `${counts}${slow ? `\nslowest: #${children.indexOf(slow) + 1}, ${formatElapsed(runTime(slow))}` : ''}`,
+    note: waiting >= 0 ? `${counts}\n#${waiting + 1}: ${children[waiting].step.reason}` : `${counts}${slow ? `\nslowest: #${children.indexOf(slow) + 1}, ${formatElapsed(runTime(slow))}` : ''}`,
     started,
     ended,
     bars: [],

@@ -13,17 +13,27 @@ A queue is *unserved* if all of this is true:
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from typing import Final
 
+from msgspec import MsgspecError, json
+
 from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason, Snoozed
 from raftq.wire.durations import format_duration
 from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.backends.api import WorkerStatus
-from raftq_cluster.core.field_types import WORKFLOW, is_started, is_suspended, reason_code_of
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import (
+    WORKFLOW,
+    OptionalFields,
+    is_started,
+    is_suspended,
+    reason_code_of,
+)
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
@@ -32,7 +42,7 @@ from raftq_cluster.service.diagnostics.workflow_problems import code_mismatch_ad
 from raftq_cluster.service.protocol.responses import task_document
 from raftq_cluster.service.workers import host_of
 from raftq_cluster.service.workflows.rules import waits_of
-from raftq_cluster.service.workflows.status import status_text
+from raftq_cluster.service.workflows.status import status_text, with_child
 
 LONG_RUN_MS: Final = 10_000  # the reason mentions a task that has been running at least this long
 MAX_AWAITED: Final = 100  # how many of the tasks that a task waits for are examined
@@ -40,19 +50,60 @@ MAX_AWAITED: Final = 100  # how many of the tasks that a task waits for are exam
 # replace a worker, and short enough that operators are alerted within 15 seconds.
 UNSERVED_MS: Final = 12_000
 MAX_CLAIMED_TASKS: Final = 1_000  # how many claimed tasks of a queue are examined
+MAX_DEPTH: Final = 3  # of the children, their children and so on that a workflow's reason follows
+MAX_COMPARED: Final = 3  # children of one workflow whose reasons are compared
+_STATES_BY_URGENCY: Final = ("failed", "retrying", "waiting", "scheduled", "suspended", "blocked")
+_NEED_OPERATOR: Final = ("failed", "other_code", "paused", "no_worker")
 _ISOLATION: Final = "crash isolation: a task whose leases keep expiring runs alone in its process"
 
 
-async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
+class Explainer:
+    """Explains the children of workflows at one log time. ``depth`` counts the workflows above them."""
+
+    def __init__(self, service: ServiceApi, now_ms: int, depth: int = 0) -> None:
+        self._service, self._now_ms, self._depth = service, now_ms, depth
+        self._of_ready: dict[Hashable, Reason] = {}  # the reason is that of their queue or group
+
+    def _class_of(self, task: TaskRow) -> tuple[str, str, str, bool]:
+        return state_of(task, self._now_ms), task.queue, task.group, is_started(task.optional)
+
+    async def reason_of(self, task: TaskRow) -> Reason:
+        key = self._class_of(task)
+        reason = self._of_ready.get(key)
+        reason = reason or await reason_of(self._service, task, self._now_ms, self._depth + 1)
+        if key[0] == "waiting":
+            self._of_ready[key] = reason
+        return reason
+
+    async def children(self, parent: str, ids: Sequence[str]) -> list[TaskRow]:
+        """Return those of the first ``MAX_AWAITED`` tasks that are its children, and that the client may read."""
+        if not (sample := tuple(ids[:MAX_AWAITED])):
+            return []
+        query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
+        rows = (await self._service.read(query, stale=True)).value
+        # Any client can write a status or a journal.
+        return [row for row in rows if OptionalFields(*row.optional).parent == parent]
+
+    async def awaited_child(self, parent: str, ids: Sequence[str]) -> tuple[TaskRow, Reason] | None:
+        """Return the child that most needs an operator, with its reason. Running ones need no explanation."""
+        if self._depth >= MAX_DEPTH:
+            return None
+        oldest: dict[tuple[str, str, str, bool], TaskRow] = {}
+        for child in await self.children(parent, ids):
+            oldest.setdefault(self._class_of(child), child)
+        keys = [key for state in _STATES_BY_URGENCY for key in oldest if key[0] == state]
+        found = [(oldest[key], await self.reason_of(oldest[key])) for key in keys[:MAX_COMPARED]]
+        return min(found, key=lambda it: it[1].code not in _NEED_OPERATOR, default=None)
+
+
+async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int, depth: int = 0) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
     if task.after and not _is_dead_lettered(task):
         return await _dependency_reason(service, task)
     if _is_only_kept(task, now_ms):
         return Reason(code="ended", text="it has ended, and its result is retained", until=task.at)
     if task.at > now_ms and state_of(task, now_ms) != "failed":
-        reason = _not_due_reason(task, format_duration(task.at - now_ms))
-        is_in_progress = task.kind == WORKFLOW and task.claims and reason.code != "other_code"
-        return await _workflow_reason(service, task, reason, now_ms) if is_in_progress else reason
+        return await _later_reason(service, task, now_ms, depth)
     if _is_dead_lettered(task):
         do = f"fix the cause; then: {_retry_command(task)}"
         return Reason(code="failed", text="it has failed permanently", do=do)
@@ -66,6 +117,16 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
         limit = blocking_limit(queue, now_ms)
         limit = limit or await _blocking_group_limit(service, queue, task.group, now_ms)
     return limit or await _worker_reason(service, queue, now_ms)
+
+
+async def _later_reason(service: ServiceApi, task: TaskRow, now_ms: int, depth: int) -> Reason:
+    """Return the reason for a task that is claimed or delayed."""
+    reason = _not_due_reason(task, format_duration(task.at - now_ms))
+    if not task.claims or reason.code == "other_code":
+        return reason
+    if task.kind == WORKFLOW:
+        return await _workflow_reason(service, task, reason, now_ms, depth)
+    return await _snooze_reason(service, task, now_ms) or reason
 
 
 async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
@@ -88,9 +149,9 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
 
 
 async def _workflow_reason(
-    service: ServiceApi, task: TaskRow, plain: Reason, now_ms: int
+    service: ServiceApi, task: TaskRow, plain: Reason, now_ms: int, depth: int
 ) -> Reason:
-    """Return the reason for a workflow in progress, given that of a job. It names a child that needs a person's action."""
+    """Return the reason for a workflow in progress, given that of a job. It includes that of an awaited child."""
     rows = (await service.read(Statuses(task.queue, (task.id,)), stale=True)).value
     waits = waits_of(rows[0].status) if rows else None
     document = task_document(task, "json", with_value=False, now_ms=now_ms)
@@ -101,14 +162,29 @@ async def _workflow_reason(
         reason.do = f"to retry it now: {_retry_command(task)}"
     elif not task.err:
         reason.code, reason.until = "suspended", max(0, min(waits.until, task.at))
-    if ids := tuple(waits.children[:MAX_AWAITED]):
-        query = Tasks(queue="", claimant="", ids=ids, limit=len(ids), omit_values=True)
-        children = (await service.read(query, stale=True)).value
-        reason.task = ids[0]
-        if failed := next(filter(_is_dead_lettered, children), None):
-            reason.task, reason.do = failed.id, f"fix the cause; then: {_retry_command(failed)}"
-            reason.text += f"; child {failed.id} is dead-lettered"
+    reason.task = next(iter(waits.children), "")
+    if found := await Explainer(service, now_ms, depth).awaited_child(task.id, waits.children):
+        child, its = found
+        reason.text = with_child(reason.text, child, its.text)
+        reason.task, reason.do = child.id, reason.do or its.do
     return reason
+
+
+async def _snooze_reason(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason | None:
+    """Return the reason for a delayed task that has had a claim, if its worker has snoozed it."""
+    if has_holder(task):
+        return None
+    why = ""
+    for row in (await service.read(Statuses(task.queue, (task.id,)), stale=True)).value:
+        with suppress(MsgspecError, UnicodeDecodeError):  # any client can store a status
+            snoozed = json.decode(row.status, type=Snoozed)
+            why = f" ({first_line(snoozed.reason)})" if snoozed.claims == task.claims else ""
+    is_plain_snooze = task.kind and not task.err and task.expired_leases < SUSPECT_EXPIRED_LEASES
+    if not (why or is_plain_snooze):
+        return None
+    text = f"it is snoozed for another {format_duration(task.at - now_ms)}{why}"
+    do = f"to run it now: {command_line('raftq release', task.id)}"
+    return Reason(code="snoozed", text=text, do=do, until=task.at)
 
 
 def _retry_command(task: TaskRow) -> str:

@@ -11,8 +11,10 @@ from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.durations import format_duration
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal.entries import Waits, short_name
+from raftq.wire.names import work_queue_of
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import MAX_NUMBER
+from raftq_cluster.core.outcomes import TaskRow
 
 MAX_NAMED: Final = 3  # signals or steps in one text
 
@@ -46,6 +48,17 @@ def status_text(task: wire.Task, waits: Waits | None, now_ms: int) -> str:
     return f"{waits.phase}: {text}" if waits.phase else text
 
 
+def with_child(status: str, child: TaskRow, reason: str) -> str:
+    """Return a status that names an awaited child by its function, and says why it is not running."""
+    text = f"waiting for {short_name(work_queue_of(child.queue, child.origin))}: {reason}"
+    plain = _waiting_for(child.id)
+    return status.replace(plain, text) if plain in status else f"{status}; {text}"
+
+
+def _waiting_for(child: str) -> str:
+    return f"waiting for child {first_line(child)}"
+
+
 def ended_text(state: str, why: str) -> str:
     """Return the status of a workflow that has finished, failed or was cancelled. ``why`` is its error or reason."""
     return (
@@ -60,12 +73,13 @@ def _activities(task: wire.Task, waits: Waits) -> Iterator[str]:
     if waits.steps and task.state != "waiting":
         verb = "running" if task.state == "running" else "waiting to repeat"
         names = list(dict.fromkeys(map(short_name, waits.steps)))
-        yield f"{verb} step {_listed(names, 'and')}"
+        why = f" ({first_line(waits.snooze_reason)})" if waits.snooze_reason else ""
+        yield f"{verb} step {_listed(names, 'and')}{why}"
     if waits.children_total > 1:
         failed = f", {waits.children_failed} failed" if waits.children_failed else ""
         yield f"{waits.children_done} of {waits.children_total} children done{failed}"
     elif waits.children and _is_current(task, waits):
-        yield f"waiting for child {first_line(waits.children[0])}"
+        yield _waiting_for(waits.children[0])
     if waits.signals and _is_current(task, waits):
         yield f"waiting for signal {_listed(waits.signals, 'or')}"
 

@@ -1,0 +1,43 @@
+"""Add to the reports of workflows why their children wait, which neither a journal nor a status can know.
+
+The children are read with the client's own permissions, because a reason can name workers and quote an error.
+"""
+
+from typing import Final
+
+from raftq.wire.workflows import WorkflowReport, WorkflowsReply
+from raftq_cluster.core.queries import Time
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.waiting_reasons import MAX_AWAITED, Explainer
+from raftq_cluster.service.workflows.status import with_child
+
+LISTED_CHILDREN: Final = 16  # examined for each workflow of a list; a read of so many needs no slot
+WORKFLOWS_PER_SLOT: Final = 20
+
+
+async def explain_children(service: ServiceApi, reply: WorkflowsReply) -> None:
+    """Complete the status of each workflow that waits for children, and their rows in its timeline."""
+    waiting = [
+        (it, it.waits.children)
+        for it in reply.workflows
+        if it.state in ("suspended", "retrying") and it.waits and it.waits.children
+    ]
+    if not (waiting or any(it.steps for it in reply.workflows)):
+        return
+    explainer = Explainer(service, (await service.read(Time(), stale=True)).value)
+    for count, (workflow, ids) in enumerate(waiting, 1):
+        sample = ids[: MAX_AWAITED if workflow.steps else LISTED_CHILDREN]
+        if found := await explainer.awaited_child(workflow.id, sample):
+            child, reason = found
+            workflow.status = with_child(workflow.status, child, reason.text)
+        if count % WORKFLOWS_PER_SLOT == 0:
+            await service.wait_for_slot()
+    for workflow in reply.workflows:
+        await _explain_timeline(explainer, workflow)
+
+
+async def _explain_timeline(explainer: Explainer, workflow: WorkflowReport) -> None:
+    steps = {it.child: it for it in workflow.steps if it.child_state not in ("", "running")}
+    for child in await explainer.children(workflow.id, list(steps)):
+        reason = await explainer.reason_of(child)
+        steps[child.id].reason, steps[child.id].due = reason.text, reason.until
