@@ -127,7 +127,7 @@ class InboxChecker:
         posts = zip(starmap(op.Post, op.more_of(modify).posts), posted, strict=True)
         accepted = []
         for post, one in posts:
-            if one.accepted and not self._is_repeat(post, one.id, messages):
+            if one.accepted and not self._is_repeat(modify, post, one.id, messages):
                 accepted.append((one.id, post.name, post.signal_id, post.value, post.by))
         stored = [
             (task.id, one.name, one.id, one.value, one.text)
@@ -139,11 +139,14 @@ class InboxChecker:
             is_dead = task.is_dead_lettered() or task.is_cancelled() or _is_over(task)
             require(not is_dead, "a workflow that cannot read accepts a signal", task.row())
 
-    def _is_repeat(self, post: op.Post, id_: str, messages: list[tuple[Task, LogRecord]]) -> bool:
+    def _is_repeat(
+        self, modify: op.Modify, post: op.Post, id_: str, messages: list[tuple[Task, LogRecord]]
+    ) -> bool:
         """Return whether an accepted post has rightly stored nothing. Require that no repeat reaches another workflow."""
         if post.id or not post.signal_id:
             return False
-        signal, now_ms = (post.queue, post.key, post.name, post.signal_id), self._machine.now_ms
+        sender, now_ms = op.header_of(modify).token.removeprefix(op.UNLIMITED), self._machine.now_ms
+        signal = sender, post.queue, post.key, post.name, post.signal_id
         first, until_ms = self._delivered.get(signal, ("", 0))
         if not any(task.id == id_ and record.type == SIGNAL for task, record in messages):
             return first == id_ or (self._has_started_over and not first)

@@ -32,7 +32,7 @@ from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.task_logs import TaskLogs
 from raftq_cluster.core.transitions import endings, lifecycle, log_time, owned_logs, stored_values
-from raftq_cluster.service.access import effects
+from raftq_cluster.service import effects
 from tests.support.mutation import mutate
 from tests.swarm.episode import Episode
 from tests.swarm.generator import OPERATIONS, SETTINGS

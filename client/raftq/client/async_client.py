@@ -759,7 +759,7 @@ class AsyncClient:
     ) -> DeliveryReply:
         """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
 
-        Of signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
+        Of a token's signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
         act. With ``wait``, at most 4 minutes, the reply's ``state`` says whether the workflow has consumed the signal,
         or how it has answered an update. With ``start``, the same transaction starts it unless the key is in use.
 

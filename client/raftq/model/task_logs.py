@@ -42,7 +42,7 @@ class Trim:
 class Post:
     """A signal with a JSON-serializable ``value``, for the workflow with ``id``, or with ``queue`` and ``key``.
 
-    Of the signals with the same ``name`` and ``signal_id``, a workflow uses only the first.
+    Of a token's signals with the same ``name`` and ``signal_id``, a workflow uses only the first.
     """
 
     name: str

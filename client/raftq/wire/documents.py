@@ -314,7 +314,7 @@ class Trim(Document):
 class Post(Document):
     """A signal for the inbox of the workflow with ``id``, or with ``queue`` and ``key``. It wakes a suspended workflow.
 
-    Of the signals with the same ``name`` and ``signal_id``, a workflow uses only the first. ``by`` records the person
+    Of a token's signals with the same ``name`` and ``signal_id``, a workflow uses only the first. ``by`` records the person
     for whom you act. If the key is free, the signal goes to the workflow that the same modification inserts with it.
     """
 

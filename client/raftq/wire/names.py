@@ -25,6 +25,8 @@ Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
 _DEAD_LETTER_SUFFIX: Final = "/err"
 _DONE_SUFFIX: Final = "/done/gc=0"
 SCHEDULES_SUFFIX: Final = "/schedules"
+# The ``reason_code`` of a signal whose sender is a token.
+FROM_TOKEN: Final = "token"  # noqa: S105 - no secret
 FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records
 SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 

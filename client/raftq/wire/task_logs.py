@@ -38,8 +38,8 @@ class LogRecord(Reply, omit_defaults=True):
     A journal has the type ``entry`` only. A stream has ``output``, ``retry`` and ``discard``, with the step as ``name``.
     An inbox has:
 
-    - ``signal``: ``name``, ``id`` and ``value`` are those of the post. ``sender`` is its token's name, or its claimant.
-      ``text`` is the post's ``by``.
+    - ``signal``: ``name``, ``id`` and ``value`` are those of the post. ``sender`` is its token's name, and then
+      ``reason_code`` is ``token``, or else its claimant. ``text`` is the post's ``by``.
     - ``cancel``: ``sender`` has cancelled the workflow, with the reason ``text``.
     - ``outcome``: the child ``id`` has ended. ``reason_code`` is empty if it has succeeded, ``text`` is its error or
       reason, and ``value`` is the ``result`` of the change or delete that ended it.

@@ -72,8 +72,8 @@ class WorkflowSelection(Document):
 class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. It is buffered until received.
 
-    ``value`` has at most 256 KiB as JSON. Of signals with the same ``name`` and ``signal_id``, only the first counts. The
-    default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
+    ``value`` has at most 256 KiB as JSON. Of a token's signals with the same ``name`` and ``signal_id``, only the first
+    counts. The default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
     For five minutes, a retry by ``key`` gets the first response, even if another workflow has the key by then.
 
     ``by`` records the person for whom you act, beside the sender. With ``wait_ms``, the node responds when the workflow
@@ -102,8 +102,7 @@ class DeliveryReply(TopLevelReply, kw_only=True):
 
     - ``consumed``: the workflow has received the value, which is no update. Only this and ``replied`` are a success.
     - ``replied``, ``rejected``: it has answered the update, with ``reply`` or with ``reason``.
-    - ``unanswered``: it has received the update, and may have acted on it, but you get no reply. To get that of
-      another token's request, you need the permission ``read``.
+    - ``unanswered``: it has received the update, and may have acted on it, but you get no reply.
     - ``pending``: the time has passed. It has received the update, and can still answer.
     - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
     - ``conflict``: an earlier signal with this name and id had another value. That one was received, or still can be.

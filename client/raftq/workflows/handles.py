@@ -117,7 +117,7 @@ class WorkflowHandle(Job[R_co]):
                 not exist.
             SignalConflict: an earlier request with this ``id`` had another value. That one was applied, or still can be.
             UpdateUnanswered: the body has received it, but has ended, failed or restarted without an answer, or has
-                discarded the request. Or the reply is no longer kept, or belongs to another token.
+                discarded the request. Or the reply is no longer kept.
             SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
             OutcomeUnknown: retry with the same ``id``. If you gave none, it is the error's ``idempotency_key``.
         """

@@ -201,8 +201,7 @@ class Replies:
         """Return what a restart keeps for the updates among these signals. The first ones keep their values."""
         known = dict(self.earlier)
         for number, signal in self.updates.items():
-            reply = self._stored.get(number, UpdateReply("unanswered"))
-            known[signal.identity()] = msgspec.structs.replace(reply, sender=signal.sender)
+            known[signal.identity()] = self._stored.get(number, UpdateReply("unanswered"))
         kept, room_bytes = dict[str, UpdateReply](), wire.MAX_CARRIED_REPLY_BYTES
         for identity in identities:
             if (found := known.get(identity)) is not None:

@@ -41,9 +41,10 @@ MESSAGE_BYTES: Final = _HEAD.size + _LENGTHS.size
 class LogRecord(NamedTuple):
     """A record of a log. ``at`` is the log time of its append, and ``value`` is JSON, or b"" if it has none.
 
-    An entry has no strings. A signal has its ``name``, ``id`` and ``sender``, and its ``by`` as ``text``. A cancellation
-    has its ``sender``, and the reason as ``text``. The outcome of a child has the child's ``id`` and ``reason_code``, and
-    its error as ``text``. A record of a stream has its step as ``name``.
+    An entry has no strings. A signal has its ``name``, ``id`` and ``sender``, and its ``by`` as ``text``. Its
+    ``reason_code`` says whether the sender is a token. A cancellation has its ``sender``, and the reason as ``text``.
+    The outcome of a child has the child's ``id`` and ``reason_code``, and its error as ``text``. A record of a stream
+    has its step as ``name``.
     """
 
     type: str

@@ -14,7 +14,9 @@ from tests.support.in_process.services import ask, other_shard, postgres, raft, 
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
 
 import raftq
+from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.diagnostics import workflow_problems
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
@@ -97,14 +99,14 @@ async def test_workflow_verbs_agree_on_key_with_several_runs(site):
 
 
 @pytest.mark.parametrize("site", [raft, postgres, other_shard])
-async def test_update_with_start_needs_insert_and_shows_a_team_only_its_own_answers(site):
+async def test_update_with_start_needs_insert_and_repeats_its_answers(site):
     app, double = raftq.App("/mail"), raftq.Signal("double", int, reply=int)
 
     @app.workflow
     async def order(flow) -> None:
         while (request := await flow.receive(double)).value:
             request.reply(2 * request.value)
-        request.reject("a secret")
+        request.reject("zero")
         flow.restart()
 
     async def update(team: str, grants: str, value: int, **fields: Any) -> Any:
@@ -133,13 +135,6 @@ async def test_update_with_start_needs_insert_and_shows_a_team_only_its_own_answ
             (0, "rejected"),
         ]:
             assert (await update("a", "signal", value)).state == state
-            assert (await update("b", "signal,read", value)).state == state
-            other = await update("b", "signal,insert,change,delete", value)
-            assert (other.state, bool(other.reply), "secret" in other.reason) == (
-                "unanswered",
-                False,
-                False,
-            )
 
 
 async def test_senders_to_one_workflow_share_their_reads_and_outlast_each_other(service):
@@ -365,6 +360,55 @@ async def test_signal_id_cannot_suppress_signal_of_other_name(service):
     async with client_of(service) as client, serving(worker := shop([]).worker(client=client)):
         await until(lambda: worker.stats.done == 1)
     assert (await ask(service, "workflows", id=id_)).workflows[0].result == 2
+
+
+@pytest.mark.parametrize("site", [raft, other_shard])
+async def test_signal_ids_belong_to_their_sender(site):
+    app, add = raftq.App("/mail"), raftq.Signal("add", int, reply=int)
+
+    @app.workflow
+    async def order(flow, total: int = 0) -> None:
+        request = await flow.receive(add)
+        request.reply(total + request.value)
+        flow.restart(total + request.value)
+
+    def account(issuer: str) -> Any:
+        grants = parse_grants([f"signal:{ORDER}"])
+        return AuthorizedService(node, Principal("ada@example.org", grants, {"iss": issuer}))
+
+    async with site() as node, client_of(node) as client, serving(app.worker(client=client)):
+        await ask(node, "start_workflow", workflow=ORDER, key="7")
+        senders = [
+            token(node, "b", f"signal:{ORDER}"),
+            token(node, "ada@example.org", f"signal:{ORDER}"),
+            account("https://one.example.org"),
+            account("https://two.example.org"),
+        ]
+        rotated = token(node, "b", "all:*")
+        update = {"workflow": ORDER, "key": "7", "name": "add", "signal_id": "1", "wait_ms": 60_000}
+        replies = [
+            (await ask(sender, "signal_workflow", **update, value=1)).reply
+            for sender in (*senders, *senders[1:], rotated)
+        ]
+    assert replies == [1, 2, 3, 4, 2, 3, 4, 1]
+
+
+async def test_receipt_of_signal_belongs_to_its_sender(service):
+    signal = {"workflow": ORDER, "key": "7", "name": "paid", "signal_id": "1"}
+    for name in "ab":
+        id_ = (await ask(service, "start_workflow", workflow=ORDER, key="7")).id
+        sender = token(service, name, f"signal:{ORDER}")
+        assert (await ask(sender, "signal_workflow", **signal)).id == id_
+        task = await ask(service, "task", id=id_)
+        await ask(service, "modify", deletes=[{"id": id_, "version": task.version, "force": True}])
+
+
+async def test_signal_ids_are_shared_without_tokens(service):
+    """A retry may come from another process, which has another claimant."""
+    id_ = (await ask(service, "start_workflow", workflow=ORDER)).id
+    for claimant in "ab":
+        await ask(service, "signal_workflow", id=id_, name="paid", signal_id="1", claimant=claimant)
+    assert len((await ask(service, "workflows", id=id_)).workflows[0].signals) == 1
 
 
 async def test_workflow_verbs_leave_plain_job_alone(service):

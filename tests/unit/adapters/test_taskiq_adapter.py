@@ -29,7 +29,7 @@ from raftq.adapters.taskiq.ticks import Tick
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.backoff import Backoff
 from raftq.worker import outages
-from raftq_cluster.service.access.worker_data import is_worker_namespace
+from raftq_cluster.service.worker_data import is_worker_namespace
 
 pytestmark = pytest.mark.asyncio
 

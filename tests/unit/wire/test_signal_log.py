@@ -94,9 +94,7 @@ def test_signal_log_takes_no_answer_back():
     assert states_of(log) == ["replied", "unanswered", "unanswered"]
 
 
-def test_signal_log_finds_the_answer_and_its_sender_before_the_restart():
-    seen = Seen(
-        [paid("a").identity()], replies=[UpdateReply("rejected", reason="no", sender="web")]
-    )
+def test_signal_log_finds_the_answer_before_the_restart():
+    seen = Seen([paid("a").identity()], replies=[UpdateReply("rejected", reason="no")])
     (signal,) = signals.SignalLog([JournalEntry(1, [seen])], [paid("a")]).by_identity.values()
-    assert (signal.state, signal.reason, signal.sender) == ("rejected", "no", "web")
+    assert (signal.state, signal.reason) == ("rejected", "no")

@@ -77,12 +77,11 @@ class ChildResult(Struct, omit_defaults=True):
 
 
 class UpdateReply(Struct, array_like=True, omit_defaults=True):
-    """What became of an update that the body has received. Only :class:`Seen` has ``expired`` ones, and the ``sender``."""
+    """What became of an update that the body has received. Only :class:`Seen` has ``expired`` ones."""
 
     state: Literal["replied", "rejected", "unanswered", "expired"]
     value: Raw = field(default_factory=lambda: Raw(b"null"))
     reason: str = ""
-    sender: str = ""
 
 
 def failed_child_refusal(id_: str, parent: str) -> str:
@@ -118,17 +117,22 @@ _decode_whole_floats_as_ints: Final = msgspec.json.Decoder(float_hook=_as_int_if
 
 
 class Signal(_Event):
-    """A message for the body. Of several with the same ``name`` and ``id``, a journal has only the first."""
+    """A message for the body. Of several with the same :meth:`identity`, a journal has only the first."""
 
     name: str
     value: Raw
     id: str = ""
     sender: str = ""
     by: str = ""
+    has_token: bool = False
 
     def identity(self) -> str:
-        """Return what its duplicates share, or "". It has the name, so that no sender can suppress other signals."""
-        return self.id and f"{len(self.name)}:{self.name}{self.id}"
+        """Return what its duplicates share, or "": its name and id, and its sender if that is a token.
+
+        Without tokens, the sender is a claimant, and a retry may have another. It is hashed to keep ``Seen`` small.
+        """
+        owner = blake2b(self.sender.encode(), digest_size=8).hexdigest() if self.has_token else ""
+        return self.id and f"{owner and owner + '@'}{len(self.name)}:{self.name}{self.id}"
 
     def digest(self) -> str:
         """Return a hash of the value, whatever its formatting. 1.0 equals 1."""

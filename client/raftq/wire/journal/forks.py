@@ -396,7 +396,7 @@ def forked_journal(
     """Return the journal of the fork ``fork_id``, at a step that has no :func:`obstacle`."""
     id_, step, standing = origin
     unread = [
-        wire.Signal(it.name, it.value, it.id, it.sender, it.by)
+        wire.Signal(it.name, it.value, it.id, it.sender, it.by, it.has_token)
         for it in later_signals(entries, step, standing)[0]
     ]
     if not _has_started(entries):  # a restart may have carried answers

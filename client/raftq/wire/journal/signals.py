@@ -12,6 +12,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from raftq.wire.journal.entries import JournalEntry, Seen, Signal, UpdateReply
+from raftq.wire.names import FROM_TOKEN
 from raftq.wire.task_logs import LogRecord
 
 SignalState: TypeAlias = Literal[
@@ -39,7 +40,7 @@ _NO_REPLY: Final = {  # by the state of the workflow
 class ReceivedSignal(Struct, kw_only=True):
     """A signal, with the time at which it entered the journal, or else the inbox.
 
-    ``sender`` is the name of the sender's token, or its claimant on a node without tokens. ``by`` is the person for whom
+    ``sender`` is the name of the sender's token, or its claimant unless ``has_token``. ``by`` is the person for whom
     it has acted, which nothing verifies. ``consumed`` means that the body has received the value. A ``dropped`` signal
     will never be received, and ``reason`` says why. An ``unread`` one can have a reason too.
 
@@ -52,6 +53,7 @@ class ReceivedSignal(Struct, kw_only=True):
     id: str
     sender: str
     by: str = ""
+    has_token: bool = False
     at: int
     state: SignalState = "unread"
     reason: str = ""
@@ -66,13 +68,20 @@ def may_be_awaited(signal: ReceivedSignal) -> bool:
 def event_of(record: LogRecord) -> Signal:
     """Return the event for a signal in an inbox."""
     value = record.value or Raw(b"null")
-    return Signal(record.name, value, record.id, record.sender, record.text)
+    has_token = record.reason_code == FROM_TOKEN
+    return Signal(record.name, value, record.id, record.sender, record.text, has_token)
 
 
 def received(event: Signal, at: int) -> ReceivedSignal:
     """Return the document of an unread signal. Its value stays ``Raw``."""
     return ReceivedSignal(
-        name=event.name, value=event.value, id=event.id, sender=event.sender, by=event.by, at=at
+        name=event.name,
+        value=event.value,
+        id=event.id,
+        sender=event.sender,
+        by=event.by,
+        has_token=event.has_token,
+        at=at,
     )
 
 
@@ -141,7 +150,6 @@ class SignalLog:
             if identity in dropped:
                 signal.state, signal.reason = "dropped", _BEFORE_RESTART
             elif at < len(seen.replies) and (reply := seen.replies[at]):
-                signal.sender = reply.sender
                 _answer(signal, reply)
 
     def _mark(self, number: str, state: SignalState, reason: str = "") -> None:

@@ -23,7 +23,7 @@ from hashlib import blake2b
 from itertools import starmap
 from typing import Final, TypeAlias
 
-from raftq.wire.names import work_queue_of
+from raftq.wire.names import FROM_TOKEN, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import (
     WORKFLOW,
@@ -48,7 +48,7 @@ from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, allows_s
 from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
 from raftq_cluster.core.positions import CHANGE_ID, CHANGE_OPTIONS
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, record_key
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
@@ -80,6 +80,11 @@ def sender_of(operation: op.Modify) -> str:
     return header.token.removeprefix(op.UNLIMITED) or header.by or operation.claimant
 
 
+def _code_of(operation: op.Modify) -> str:
+    """Return the ``reason_code`` of a modification's signals. Each token has its own signal ids, but no claimant has."""
+    return FROM_TOKEN if op.header_of(operation).token else ""
+
+
 def recipients(
     state: State, operation: op.Modify, grants: Grants | None
 ) -> list[Recipient] | Refused:
@@ -101,7 +106,7 @@ def recipients(
         elif post.id or (post.queue, post.key) not in started:
             which = post.id or f"{post.queue} with the key {post.key!a}"
             return Refused("task_not_found", f"there is no workflow {which}")
-        elif earlier := _stored_receipt(state, _receipt_key(post)):
+        elif earlier := _stored_receipt(state, _receipt_key(post, operation)):
             detail = f"the signal has already gone to {earlier.id}, which no longer has the key"
             return Refused("invalid", detail)
         else:
@@ -146,7 +151,7 @@ def receipt(task: Recipient) -> Posted:
 
 def bytes_of(post: op.Post, operation: op.Modify) -> int:
     """Return what a post adds to its inbox."""
-    texts = post.name + post.signal_id + post.by + sender_of(operation)
+    texts = post.name + post.signal_id + post.by + sender_of(operation) + _code_of(operation)
     return MESSAGE_BYTES + len(post.value) + len(texts.encode())
 
 
@@ -176,17 +181,17 @@ def backlog_refusal(
 
 def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> tuple[Posted, ...]:
     """Apply the posts of a modification. Call this last, because its other parts may end or suspend the ``tasks``."""
-    sender = sender_of(operation)
+    sender, code = sender_of(operation), _code_of(operation)
     receipts = []
     for post, to in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         task = to if isinstance(to, Task) else state.tasks[to.id]
-        key = _receipt_key(post)
+        key = _receipt_key(post, operation)
         earlier = _stored_receipt(state, key)
         posted = earlier if earlier and earlier.id != task.id else receipt(task)
         receipts.append(posted)
         if posted.accepted and posted.id == task.id:
             record = LogRecord(
-                SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender, text=post.by
+                SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender, code, post.by
             )
             owned_logs.post(state, task, record)
             if key:
@@ -198,16 +203,17 @@ def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> t
 
 def receipts_refusal(state: State, operation: op.Modify) -> Refused | None:
     """Refuse posts whose receipts would not fit among the idempotency keys."""
-    keys = [_receipt_key(op.Post(*post)) for post in op.more_of(operation).posts]
+    keys = [_receipt_key(op.Post(*post), operation) for post in op.more_of(operation).posts]
     return state.keys.refusal(operation, op.header_of(operation)) if any(keys) else None
 
 
-def _receipt_key(post: op.Post) -> str:
+def _receipt_key(post: op.Post, operation: op.Modify) -> str:
     """Return where a post's receipt is stored, or "" if it needs none. No client's key begins with a space."""
     if post.id or not post.signal_id:
         return ""
     names = ascii((post.queue, post.key, post.name, post.signal_id))
-    return f" {blake2b(names.encode(), digest_size=16).hexdigest()}"
+    digest = blake2b(names.encode(), digest_size=16).hexdigest()
+    return record_key(f" {digest}", op.header_of(operation).token)
 
 
 def _stored_receipt(state: State, key: str) -> Posted | None:

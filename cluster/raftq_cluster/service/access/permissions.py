@@ -18,7 +18,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 from raftq_cluster.core.positions import KIND
-from raftq_cluster.service.access.effects import EFFECTS
+from raftq_cluster.service.effects import EFFECTS
 
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 _NOT_FOR_CLIENTS: Final = Refused("forbidden", "clients cannot send this operation")
@@ -35,9 +35,14 @@ class Caller(NamedTuple):
 
 
 def tenant_of(principal: Principal) -> str:
-    """Return the name under which quotas count a token. That of an operator, who has all permissions, is marked."""
+    """Return who owns a token's quotas, idempotency keys and signal ids: its name, and its issuer if it has one.
+
+    Two issuers, and the tokens file, can each have the same name. The name of an operator, who has all permissions,
+    is marked.
+    """
     marker = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
-    return marker + principal.name
+    issuer = principal.claims.get("iss", "").removeprefix("https://")
+    return f"{marker}{principal.name} ({issuer})" if issuer else marker + principal.name
 
 
 def refusal(grants: Grants, operation: Any) -> Refused | None:

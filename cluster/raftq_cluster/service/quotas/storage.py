@@ -8,7 +8,7 @@ to its prefix, the first segment of its queue or namespace. Three rules apply on
 - *Cap*: the tokens file can set a fixed limit for a prefix, which applies to every client.
 
 Idempotency keys and the receipts of signals take memory too. They belong to tokens, so each token has a share of them,
-and operators a reserve. ``access.effects`` says what an operation can store.
+and operators a reserve. ``effects`` says what an operation can store.
 
 Memory and disk use differ between nodes, so the state machine cannot know them. This module translates what is free
 into a logical size, and puts that into the operation's header. It omits a limit that is further away than all requests
@@ -28,7 +28,7 @@ from raftq_cluster.core.handlers.ceilings import SHARE_RATIO, exceeded, is_over_
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixCap, StoreLimit
-from raftq_cluster.service.access.effects import EFFECTS
+from raftq_cluster.service.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
 HEADROOM_DIVISOR: Final = 4  # work in progress can exceed ``max_stored_bytes`` by up to a quarter

@@ -21,9 +21,7 @@ from raftq.wire.formats import Format, value_from_json
 from raftq.wire.journal.entries import MAX_CARRIED_IDS, Signal, decode_entry, readable
 from raftq.wire.journal.forks import MAX_PREDECESSORS
 from raftq.wire.journal.signals import SignalLog, received, settle
-from raftq.wire.names import work_queue_of
 from raftq.wire.task_logs import LogPage, LogsReply, LogsRequest
-from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.request_header import UNLIMITED
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import compute
@@ -38,7 +36,6 @@ _UNREADABLE: Final = "the workflow's journal cannot be read"
 _FORGOTTEN: Final = "the workflow has restarted, and no longer remembers the signal"
 _OTHER_VALUE: Final = "an earlier signal with this name and id had another value"
 _INCOMPLETE: Final = "the workflow was forked, and the journal of its fork is incomplete"
-_OTHER_SENDER: Final = "another token has sent it, so its reply needs the permission read"
 _MAY_BE_IN_INBOX: Final = (
     "the workflow has failed, and an earlier copy of the signal may be in its inbox"
 )
@@ -48,8 +45,6 @@ class _Delivery(NamedTuple):
     state: api.DeliveryState
     reason: str
     reply: Raw | None = None
-    sender: str = ""  # of the first copy
-    queue: str = ""  # of the workflow
     successor: str = ""  # the fork that may have a signal which this workflow has dropped
 
 
@@ -61,17 +56,19 @@ async def send_and_wait(
     signal_id = document.signal_id or document.idempotency_key or client.new_id()
     request = replace(document, signal_id=signal_id, wait_ms=0)
     _index, posted = await call(client, "signal_workflow", request)
+    token, value = client.tenant.removeprefix(UNLIMITED), Raw(json.encode(request.value))
+    event = Signal(request.name, value, signal_id, token, has_token=bool(token))
     try:
         async with client.while_authorized():
-            index, delivery = await _wait(call, client, _Sender(request, posted), deadline_s)
+            index, delivery = await _wait(call, client, _Sender(event, posted), deadline_s)
             for _ in range(MAX_PREDECESSORS):
                 if not delivery.successor:
                     break
                 elsewhere = replace(
                     posted, id=delivery.successor, accepted=False, reason=delivery.reason
                 )
-                index, delivery = await _wait(call, client, _Sender(request, elsewhere), deadline_s)
-            state, reason, reply, *_ = await _as_permitted(client, delivery)
+                index, delivery = await _wait(call, client, _Sender(event, elsewhere), deadline_s)
+            state, reason, reply, *_ = delivery
             if reply is not None:
                 posted.reply = await compute(
                     client, len(reply), lambda: value_from_json(bytes(readable(reply)), fmt)
@@ -88,20 +85,12 @@ async def send_and_wait(
     )
 
 
-async def _as_permitted(client: ServiceApi, delivery: _Delivery) -> _Delivery:
-    is_own = delivery.sender == client.tenant.removeprefix(UNLIMITED)
-    is_private = delivery.state in ("replied", "rejected") and not is_own
-    if is_private and not await client.allows(READ, work_queue_of(delivery.queue)):
-        return _Delivery("unanswered", _OTHER_SENDER)
-    return delivery
-
-
 class _Sender:
     """One request that waits. Even if its signal was not accepted, an earlier one with its id may have been consumed."""
 
-    def __init__(self, request: api.SignalWorkflowRequest, posted: api.DeliveryReply) -> None:
+    def __init__(self, event: Signal, posted: api.DeliveryReply) -> None:
         self.posted = posted
-        self.event = Signal(request.name, Raw(json.encode(request.value)), request.signal_id)
+        self.event = event
         self.outcome: _Delivery | Exception
         self.has_outcome, self.settled = asyncio.Event(), asyncio.get_running_loop().create_future()
         self._identity, self._digest = self.event.identity(), self.event.digest()
@@ -147,7 +136,7 @@ class _Sender:
             return _Delivery("unknown", _FORGOTTEN)
         if signal.state == "unread" and can_requeue:
             return _Delivery("stalled", signal.reason)
-        return _Delivery(signal.state, signal.reason, signal.reply, signal.sender, task.queue)
+        return _Delivery(signal.state, signal.reason, signal.reply)
 
 
 async def _wait(

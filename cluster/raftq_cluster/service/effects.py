@@ -1,6 +1,6 @@
 """Say for each operation of a client which permissions it needs, and which quotas it is charged to. Pure.
 
-``EFFECTS`` is the only such table. Tokens (``permissions``), policy agents (``opa``) and storage quotas
+``EFFECTS`` is the only such table. Tokens (``access.permissions``), policy agents (``access.opa``) and storage quotas
 (``quotas.storage``) all read it, whichever protocol has built the operation. An operation that it lacks is refused, and
 an entry has no defaults, so a new operation cannot omit a check. The two teams of ``scripts/swarm`` compare each entry
 with what its operation does to the state.
@@ -22,7 +22,7 @@ from raftq_cluster.core.permissions import (
     Grants,
     allows,
 )
-from raftq_cluster.service.access.worker_data import is_worker_namespace, protected_queues
+from raftq_cluster.service.worker_data import is_worker_namespace, protected_queues
 
 Need: TypeAlias = tuple[int, str, bool]
 """A permission, the name on which it is needed, and whether that is a namespace. ``ADMIN`` is needed on a pattern."""
