@@ -54,6 +54,7 @@ class Written:
         self.base = 0
         self.last = 0
         self.durable = 0
+        self.served = 0  # the newest state from which the node would have answered a stale read
         self.terms: dict[int, int] = {}
         self._marks: list[int] = []  # of syncs under way
 
@@ -256,6 +257,15 @@ class Probe:
         if commit != self._commit:
             raft.commits(self, self._commit, commit)
             self._commit = commit
+        if self.engine.is_restored:
+            self._check_served(self.running.applier.index)
+
+    def _check_served(self, index: int) -> None:
+        served, self.written.served = self.written.served, index
+        if index < served and not self.node.is_damaged:
+            self.node.cluster.checker.report(
+                f"{self._life} answers from entry {index}, and has answered from entry {served}"
+            )
 
 
 class Probes:

@@ -1,13 +1,14 @@
 """A simulated cluster under a light load, whose faults a test chooses."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.service.diagnostics.problems import find_problems
+from raftq_cluster.service.refusals import Refusal
 from tests.checkers.history import DONE
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
@@ -26,8 +27,12 @@ class Run:
         self.failures: list[str] = []
         self.simulation.begin()
 
-    def start_clients(self) -> "Run":
+    def form(self) -> "Run":
         self.wait(60.0, lambda: all(node.is_serving for node in self.nodes) and self.cluster.leader)
+        return self
+
+    def start_clients(self) -> "Run":
+        self.form()
         for node in self.nodes:
             self.simulation.gateway.process.spawn(partial(self._work, node.name))
         return self
@@ -52,14 +57,23 @@ class Run:
 
     def problems(self, node: SimNode) -> list[tuple[str, str]]:
         """Return the severity and summary of each problem that ``raftq check`` gets from this node."""
-        results: list[list[tuple[str, str]]] = []
+        _, problems = self.result(node, lambda: find_problems(node.service))
+        return [(problem.severity, problem.what) for problem in problems]
 
-        async def check() -> None:
-            _, problems = await find_problems(node.service)
-            results.append([(problem.severity, problem.what) for problem in problems])
+    def result(self, node: SimNode, begin: Callable[[], Awaitable[Any]]) -> Any:
+        """Await something in a node's process, and return its result or raise its exception."""
+        results: list[Any] = []
 
-        node.process.spawn(check)
-        self.wait(2.0, lambda: results)  # the timeout of the command
+        async def run() -> None:
+            try:
+                results.append(await begin())
+            except Refusal as refusal:
+                results.append(refusal)
+
+        node.process.spawn(run)
+        self.wait(2.0, lambda: results)  # the timeout of ``raftq check``
+        if isinstance(results[0], Refusal):
+            raise results[0]
         return results[0]
 
     def term(self) -> int:
@@ -68,6 +82,9 @@ class Run:
     def leader(self) -> SimNode:
         assert self.cluster.leader is not None
         return self.cluster.leader
+
+    def follower(self) -> SimNode:
+        return next(node for node in self.nodes if node is not self.leader())
 
     def kill_leader(self) -> None:
         self.leader().may_start = False

@@ -207,6 +207,8 @@ class Status:
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
     outage: str = ""  # why this node cannot serve (see ``readiness``); "" if it can
+    # False after a restart, while the state may be older than one that this node has served. Stale reads then fail.
+    is_restored: bool = True
     damaged_tasks: tuple[
         str, ...
     ] = ()  # ids of the tasks whose values or logs this node cannot read
@@ -463,7 +465,8 @@ class Backend(Protocol):
         """Run a query. The read is linearizable, unless ``stale`` allows a read from this node's own state.
 
         Raises:
-            BackendError: ``unavailable``: no leader could confirm that the result is current. ``value_damaged``.
+            BackendError: ``unavailable``: no leader could confirm that the result is current, or the state is not
+                restored yet (``Status.is_restored``). ``value_damaged``.
                 ``too_large``: more than ``MAX_LISTING_BYTES`` of its values are on disk.
         """
         ...

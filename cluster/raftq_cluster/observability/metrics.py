@@ -240,7 +240,7 @@ class _StateCollector(Collector):
 
 
 def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
-    load, status = reading.load, reading.status
+    status = reading.status
     build = {
         "version": version,
         "node": status.node,
@@ -252,10 +252,6 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
     )
     member = next((member for member in status.members if member.id == status.node), None)
     gauges = (
-        ("raftq_tasks", "Stored tasks.", load.tasks),
-        ("raftq_value_bytes", "Bytes of values and errors, also on disk.", load.value_bytes),
-        ("raftq_idempotency_keys", "Stored idempotency records.", load.keys),
-        ("raftq_idempotency_key_bytes", "Bytes of stored idempotency records.", load.key_bytes),
         ("raftq_raft_applied_index", "Log index applied by this node.", status.index),
         ("raftq_raft_term", "Current Raft term.", status.term),
         (
@@ -293,14 +289,20 @@ def _storage_metrics(reading: Reading) -> Iterator[_Family]:
     # A backend without a local disk reports no limit.
     available_bytes = float("inf") if load.disk_free_bytes == sys.maxsize else load.disk_free_bytes
     gauges = [
-        ("raftq_task_memory_bytes", "Memory that tasks and docs take.", load.memory_bytes),
         ("raftq_task_memory_limit_bytes", "Task memory at which new tasks are refused.", reading.max_memory_bytes),
-        ("raftq_value_disk_bytes", "Bytes of values that are on disk and not in memory.", load.stored_bytes),
-        ("raftq_value_file_bytes", "Size of the files with those values, including unused space.", load.value_file_bytes),
+        ("raftq_value_file_bytes", "Size of the files with values, including unused space.", load.value_file_bytes),
         ("raftq_disk_available_bytes", "Free disk space, less the reserve for the next snapshot.", available_bytes),
         ("raftq_damaged_values", "Values that are damaged on this node and not repaired.", len(status.damaged_tasks)),
     ]  # fmt: skip
-    for name, documentation, value in gauges:
+    state_gauges = [
+        ("raftq_tasks", "Stored tasks.", load.tasks),
+        ("raftq_value_bytes", "Bytes of values and errors, also on disk.", load.value_bytes),
+        ("raftq_idempotency_keys", "Stored idempotency records.", load.keys),
+        ("raftq_idempotency_key_bytes", "Bytes of stored idempotency records.", load.key_bytes),
+        ("raftq_task_memory_bytes", "Memory that tasks and docs take.", load.memory_bytes),
+        ("raftq_value_disk_bytes", "Bytes of values that are on disk and not in memory.", load.stored_bytes),
+    ]  # fmt: skip
+    for name, documentation, value in gauges + state_gauges if status.is_restored else gauges:
         yield GaugeMetricFamily(name, documentation, value)
     yield CounterMetricFamily(
         "raftq_repaired_values",

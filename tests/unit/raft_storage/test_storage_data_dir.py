@@ -163,14 +163,14 @@ def test_open_rejects_regular_file(tmp_path: Path) -> None:
 def test_open_rejects_and_names_newer_format() -> None:
     disk = established()
     data = disk.content(DATA / IDENTITY_NAME)
-    disk.replace(DATA / IDENTITY_NAME, data.replace(b"format = 2", b"format = 3"))
-    with pytest.raises(UnsupportedFormatError, match="has format 3, this node uses format 2"):
+    disk.replace(DATA / IDENTITY_NAME, data.replace(b"format = 3", b"format = 4"))
+    with pytest.raises(UnsupportedFormatError, match="has format 4, this node uses format 3"):
         DataDir.open(disk, DATA)
 
 
 def test_data_dir_open_refuses_a_directory_of_a_development_build() -> None:
     disk = established()
-    old = disk.content(DATA / IDENTITY_NAME).replace(b"format = 2", b"format = 1")
+    old = disk.content(DATA / IDENTITY_NAME).replace(b"format = 3", b"format = 1")
     disk.replace(DATA / IDENTITY_NAME, old)
     with pytest.raises(
         UnsupportedFormatError, match=r"development build.*delete the data directory"
@@ -238,7 +238,7 @@ def test_open_detects_any_changed_byte_of_identity() -> None:
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"\xff", b"format = 2", b"format = 2\ncluster_id = 3\nnode_id = 'n1'", b"x" * 10_000,
+    [b"", b"\xff", b"format = 3", b"format = 3\ncluster_id = 3\nnode_id = 'n1'", b"x" * 10_000,
      b"format = " + b"[" * 30_000, b"a." * 30_000 + b"b = 1", b"format = " + b"9" * 5_000],
 )  # fmt: skip
 def test_open_reports_invalid_identity_as_corruption(data: bytes) -> None:

@@ -17,6 +17,7 @@ from raftq_cluster.backends.raft.storage.records import (
     Position,
     Record,
     SegmentHeader,
+    commit_index_of,
     floor_of,
     is_torn,
     marks_after,
@@ -38,7 +39,7 @@ RECORDS = [(ENTRY, 42, 7, b"hello"), (ENTRY, 43, 7, b""), (END, 42, 7, b""), (RE
 
 def segment() -> bytes:
     data = pack_header(HEADER, SEED)
-    data += pack_mark(Position(2, 4_096), 2, SEED ^ len(data))
+    data += pack_mark(Position(2, 4_096), 2, 7, SEED ^ len(data))
     for kind, index, term, body in RECORDS:
         data += pack_record(kind, index, term, body, SEED ^ len(data)) + body
     return data
@@ -60,6 +61,7 @@ def test_segment_parsing_reads_golden_vector() -> None:
     assert parse_header(data, SEED) == (1, HEADER)
     mark, *others = records(data)
     assert (mark.kind, mark.index, mark.term, floor_of(mark)) == (MARK, 2, 4_096, 2)
+    assert commit_index_of(mark) == 7
     assert [(r.kind, r.index, r.term, r.body) for r in others] == RECORDS
     assert others[-1].end == len(data)
 
@@ -106,13 +108,13 @@ def test_parse_header_rejects_truncated_header() -> None:
 def test_marks_after_finds_marks_beyond_damage() -> None:
     data = segment()
     damaged = bytes(60) + data[60:]
-    second = pack_mark(Position(3, 100), 2, SEED ^ (len(damaged) + 7))
+    second = pack_mark(Position(3, 100), 2, 7, SEED ^ (len(damaged) + 7))
     marks = list(marks_after(damaged + b"garbage" + second, 20, SEED))
     assert [(mark.index, mark.term) for mark in marks] == [(3, 100)]
 
 
 def test_marks_after_skips_mark_with_bad_checksum() -> None:
-    data = bytearray(pack_mark(Position(3, 100), 2, SEED))
+    data = bytearray(pack_mark(Position(3, 100), 2, 7, SEED))
     data[-1] ^= 1
     assert list(marks_after(bytes(data), 0, SEED)) == []
 

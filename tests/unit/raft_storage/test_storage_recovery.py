@@ -292,7 +292,7 @@ def built(*records: tuple[int, int, int, bytes], number: int = 1, end: int = 0) 
     """A whole and undamaged segment of these records."""
     seed = segment_seed(IDENTITY, number)
     data = pack_header(SegmentHeader(number, 0, 0, end), seed)
-    data += pack_mark(Position(0, 0), 1, seed ^ len(data))
+    data += pack_mark(Position(0, 0), 1, 0, seed ^ len(data))
     for kind, index, term, body in records:
         data += pack_record(kind, index, term, body, seed ^ len(data)) + body
     return data

@@ -112,6 +112,7 @@ class Engine:
         self._apply_delay = pacing.ApplyDelay(self.core, self._forwarding.has_requests, monotonic)
         self.core.restore_to(applier.index)
         self._applied_term = log.memory.term_at(applier.index)
+        self._log_end_at_start = log.memory.last_term, log.memory.last_index
         self._handlers = consensus.handlers | self._forwarding.handlers
 
     # --- for the backend ----------------------------------------------------------------------
@@ -159,6 +160,15 @@ class Engine:
         if self.consensus.is_leader:
             return self.core.last_applied >= self.core.noop_index  # the first entry of its term
         return bool(self.consensus.leader) and self._applied_term == self.consensus.term
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether the state is at least as new as any that an earlier process of this node can have served.
+
+        That process applied only entries that were on its disk. All of these are applied again or were never committed,
+        once this process has applied the last of them, or an entry of a later term.
+        """
+        return (self._applied_term, self.core.last_applied) >= self._log_end_at_start
 
     @property
     def is_config_committed(self) -> bool:

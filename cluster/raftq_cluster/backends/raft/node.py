@@ -174,6 +174,7 @@ class RaftNode:
         )
         self._disk = DurableLog(files.store, self._runner, env.monotonic)
         self.engine = self._make_engine(env)
+        self.engine.core.raise_commit(wal.commit_index)
         self._clocks.engine = self.engine
         self._wal = wal
         self._log_reader = LogReader(wal, env.in_thread, self.engine.wake, self.engine.fail)
@@ -418,6 +419,7 @@ class RaftNode:
     def applied(self) -> None:
         """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
         self._wal.note_applied(self.applier.index)
+        self._files.store.note_committed(self.engine.core.commit_index)
         self._spiller.consider()
         if self._wal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
             self._check_disk_space()
@@ -586,8 +588,9 @@ class RaftNode:
                     self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:
-        """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""
+        """Let the log record how far it is synced and committed, if nothing was written since the last ``_tick``."""
         store = self._files.store
+        store.note_committed(self.engine.core.commit_index)
         if store.last_number == self._last_write_number:
             store.wal.mark()
         self._last_write_number = store.last_number

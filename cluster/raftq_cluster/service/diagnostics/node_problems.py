@@ -115,12 +115,15 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
     elif not status.leader:
         voters = [member for member in status.members if member.is_voter]
         lost = " or ".join(member.id for member in voters if member.role == "lost")
+        recover = "if they are permanently lost, run raftqd force-new-cluster (docs/cluster.md)"
         yield Problem(
             kind="no_leader",
             severity="critical",
             what="The cluster has no leader, so nothing can be claimed or changed",
-            why="More than half of its nodes must run and reach each other. No task is lost.",
-            do=f"start {lost} again" if lost else "check that all nodes run and reach each other",
+            why="More than half of its nodes must run and reach each other.",
+            do=f"start {lost} again; {recover}"
+            if lost
+            else "check that all nodes run and reach each other",
         )
 
 

@@ -22,8 +22,8 @@ from raftq_cluster.backends.raft.storage.errors import (
 from raftq_cluster.backends.raft.storage.files import Files, Lock, write_atomically
 
 # Builds before 0.1 wrote format 1. Their log formats have the same numbers as ours, but other rules.
-_DEVELOPMENT_FORMAT: Final = 1
-FORMAT: Final = 2
+_DEVELOPMENT_FORMATS: Final = (1, 2)
+FORMAT: Final = 3
 """Format of the directory. Increment it when an older version could not read, or would misread, the new files."""
 IDENTITY_NAME: Final = "node.toml"
 LOCK_NAME: Final = "lock"
@@ -206,7 +206,7 @@ def _render(identity: NodeIdentity) -> bytes:
 def _check_format(data: bytes, path: Path) -> None:
     """Raise if the file has another format, or contains text that could take the TOML parser very long."""
     match = _FORMAT_LINE.search(data)
-    if match is not None and int(match[1]) == _DEVELOPMENT_FORMAT:
+    if match is not None and int(match[1]) in _DEVELOPMENT_FORMATS:
         raise UnsupportedFormatError(
             path,
             "was written by a development build from before raftq 0.1, and this version cannot read it: let that build"

@@ -1,7 +1,7 @@
 """Encode and parse the bytes of a log segment: its header and its records, each protected by a CRC.
 
 A segment is one file of the log. Besides the log entries it holds MARK records, which say how far the log has been
-synced. A MARK also holds the *floor*, the number of the lowest segment that still belongs to the log.
+synced. A MARK also holds the commit index, and the *floor*: the number of the lowest segment that belongs to the log.
 
 The initial value of a record's CRC is its *place*, which is derived from the log's identity, the segment's number and
 the record's offset. So a record from another log or another position is never accepted.
@@ -28,19 +28,19 @@ _SEGMENT_MAGIC: Final = b"RAFTQLOG"
 _CRC: Final = Struct("<I")
 _FIELDS: Final = Struct("<3sBIQQI")  # magic, kind, body bytes, index, term, CRC of the body
 _SEGMENT: Final = Struct("<8sIQQQQ")  # magic, version, number, base index, base term, previous end
-_FLOOR: Final = Struct("<Q")
+_MARK_BODY: Final = Struct("<QQ")  # floor, commit index
 
 SEGMENT_HEADER_BYTES: Final = _SEGMENT.size + _CRC.size
 RECORD_HEADER_BYTES: Final = _CRC.size + _FIELDS.size
-FLOOR_BYTES: Final = _FLOOR.size
-MARK_BYTES: Final = RECORD_HEADER_BYTES + FLOOR_BYTES
+MARK_BODY_BYTES: Final = _MARK_BODY.size
+MARK_BYTES: Final = RECORD_HEADER_BYTES + MARK_BODY_BYTES
 SECTOR_BYTES: Final = 512
 """The smallest unit that a disk is assumed to write atomically."""
 MAX_ENTRY_BYTES: Final = 64 << 20
 """Size limit of an entry: far above what the service accepts, and far below the limit of a record's length field."""
 
 # The first three of ``_FIELDS``, which are the same in every MARK: magic, kind, body bytes.
-_MARK_START: Final = Struct("<3sBI").pack(MAGIC, MARK, FLOOR_BYTES)
+_MARK_START: Final = Struct("<3sBI").pack(MAGIC, MARK, MARK_BODY_BYTES)
 
 
 class Position(NamedTuple):
@@ -65,7 +65,7 @@ class Record:
     """One record. ``end`` is the offset after it.
 
     MARK: the log is on disk up to a ``Position``, whose segment and offset are stored in the fields ``index`` and
-    ``term``; ``body`` contains the floor, the log's lowest segment.
+    ``term``; ``body`` contains the floor, the log's lowest segment, and the commit index.
     ENTRY: ``body`` is the log entry. END: the log now ends with the entry (index, term). RESET: the log is empty and
     continues after (index, term).
     """
@@ -116,16 +116,22 @@ def pack_record(kind: int, index: int, term: int, body: bytes, place: int) -> by
     return _CRC.pack(zlib.crc32(fields, place)) + fields
 
 
-def pack_mark(synced: Position, floor: int, place: int) -> bytes:
+def pack_mark(synced: Position, floor: int, commit_index: int, place: int) -> bytes:
     """Return an encoded MARK: the log is on disk up to ``synced``, and segments below ``floor`` are obsolete."""
-    body = _FLOOR.pack(floor)
+    body = _MARK_BODY.pack(floor, commit_index)
     return pack_record(MARK, synced.segment, synced.offset, body, place) + body
 
 
 def floor_of(mark: Record) -> int:
     """Return the floor stored in a MARK: the number of the log's lowest segment."""
-    floor: int = _FLOOR.unpack(mark.body)[0]
+    floor: int = _MARK_BODY.unpack(mark.body)[0]
     return floor
+
+
+def commit_index_of(mark: Record) -> int:
+    """Return the commit index stored in a MARK."""
+    commit_index: int = _MARK_BODY.unpack(mark.body)[1]
+    return commit_index
 
 
 def parse_record(data: bytes, offset: int, seed: int) -> Record | DamagedRange:

@@ -1,8 +1,8 @@
 """The segment files of the log, and writing to the newest one.
 
 Records are buffered and written in batches, with one ``pwrite`` each. A batch starts with a MARK record, which says
-how far the log has been synced. The MARK also holds the *floor*, the number of the lowest segment that still belongs to
-the log.
+how far the log has been synced. The MARK also holds the commit index, and the *floor*: the number of the lowest segment
+that still belongs to the log.
 
 When a segment is full, the writer rolls over: it creates and preallocates the next one. Space is reserved before a
 record is accepted, so on a full disk the record is refused and nothing changes.
@@ -119,6 +119,7 @@ class SegmentWriter:
         on_roll: Callable[[int], None],
         *,
         floor: int,
+        commit_index: int,
         segment_bytes: int,
     ) -> None:
         self._directory = directory
@@ -141,6 +142,9 @@ class SegmentWriter:
         self.synced = active.end
         self._marked = active.marked  # the value of ``synced`` in the latest MARK
         self._content_end = active.content_end  # the end of the last written record, MARKs aside
+
+        self.commit_index = commit_index  # for the next MARK
+        self._marked_commit_index = commit_index  # in the latest MARK
 
         # A raised floor passes through three stages, so durable_floor <= _written_floor <= floor.
         self.floor = floor  # requested by ``raise_floor``
@@ -218,12 +222,12 @@ class SegmentWriter:
             self._end += MARK_BYTES
 
     def mark(self) -> None:
-        """Make the next ``flush`` write a MARK, if all records are synced, no MARK says so yet, and one fits.
+        """Make the next ``flush`` write a MARK, if the latest one is outdated and another one fits.
 
-        Until a MARK covers them, recovery can mistake damage in these records for a torn write.
+        Until a MARK covers synced records, recovery can mistake damage in them for a torn write.
         """
-        # The last record is synced, and the latest MARK does not say so.
-        needs_mark = self._marked < self._content_end <= self.synced
+        has_unmarked_records = self._marked < self._content_end <= self.synced
+        needs_mark = has_unmarked_records or self._marked_commit_index < self.commit_index
         if needs_mark and self._end + MARK_BYTES <= self._size - _SPARE_BYTES:
             self._begin_batch()
 
@@ -264,7 +268,8 @@ class SegmentWriter:
 
     def _encode_batch(self) -> bytes:
         self._marked, self._written_floor = self.synced, self.floor
-        mark = pack_mark(self.synced, self.floor, self._seed ^ self._written)
+        self._marked_commit_index = self.commit_index
+        mark = pack_mark(self.synced, self.floor, self.commit_index, self._seed ^ self._written)
         return mark + b"".join(self._parts)
 
     def begin_sync(self) -> tuple[tuple[File, ...], tuple[Path, ...]]:

@@ -146,6 +146,15 @@ class Store:
         """Whether any change has not been synced yet."""
         return self.last_number > self.durable_number or self.wal.dirty
 
+    def note_committed(self, index: int) -> None:
+        """Raise the commit index of the log, unless the current term is not on disk yet.
+
+        A power cut could keep the index and lose the term. The node would then follow a leader of an earlier term, who
+        may rightly lack these entries (Raft, figure 8).
+        """
+        if self.durable_number >= self.hard_state.number:
+            self.wal.note_committed(index)
+
     def begin_sync(self) -> SyncPlan:
         """Write all buffered changes and return the plan for syncing them, hard state first. One sync at a time.
 

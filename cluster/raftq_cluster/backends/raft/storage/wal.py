@@ -5,7 +5,7 @@ writes the buffer and returns the files to sync. The changes are durable only af
 files are synced. The WAL knows terms and log indexes, but does not interpret entries. Source: Raft, section 5.3.
 
 The log is stored in numbered files, the segments. Besides entries they hold MARK records, which say how far the log
-is synced and which segment is its lowest one (the *floor*). ``records`` has the format.
+is synced and committed, and which segment is its lowest one (the *floor*). ``records`` has the format.
 
 Only the newest entries keep their data in memory. The others are paged out, and read from their segments on demand.
 """
@@ -133,6 +133,7 @@ class WriteAheadLog:
             lambda: (contents.log.last_index, contents.log.last_term),
             contents.begin_segment,
             floor=recovered.floor,
+            commit_index=recovered.commit_index,
             segment_bytes=segment_bytes,
         )
         return cls(directory, contents, writer, take_write_number, paging)
@@ -312,8 +313,17 @@ class WriteAheadLog:
         """Whether any change has not been synced yet."""
         return self._writer.dirty
 
+    @property
+    def commit_index(self) -> int:
+        """The commit index of the next MARK. After ``open`` it is that of the last one on disk."""
+        return self._writer.commit_index
+
+    def note_committed(self, index: int) -> None:
+        """Raise the commit index. It reaches the disk with the next MARK, so this causes no write of its own."""
+        self._writer.commit_index = max(self._writer.commit_index, index)
+
     def mark(self) -> None:
-        """Make the next flush write a MARK if synced records lack one. Call this after a second without writes.
+        """Make the next flush write a MARK if the last one is outdated. Call this after a second without writes.
 
         Without a MARK, recovery could mistake damage in these records for a torn write.
         """

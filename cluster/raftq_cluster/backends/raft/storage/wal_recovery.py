@@ -14,8 +14,8 @@ from raftq_cluster.backends.raft.storage.memory_log import Paged, SegmentedLog
 from raftq_cluster.backends.raft.storage.records import (
     END,
     ENTRY,
-    FLOOR_BYTES,
     MARK,
+    MARK_BODY_BYTES,
     RESET,
     SEGMENT_HEADER_BYTES,
     VERSION,
@@ -23,6 +23,7 @@ from raftq_cluster.backends.raft.storage.records import (
     Position,
     Record,
     SegmentHeader,
+    commit_index_of,
     floor_of,
     is_torn,
     marks_after,
@@ -67,6 +68,7 @@ class RecoveredLog(NamedTuple):
     synced: Position  # how far the log is known to be on disk
     unconfirmed: list[ByteRange]  # the bytes after ``synced``, by segment; rewrite and sync them
     floor: int
+    commit_index: int  # may be lower than it was, because it is stored with a delay
     garbage: list[int]  # numbers of segments that are not part of the log
 
 
@@ -96,6 +98,7 @@ def recover(directory: LogDirectory, min_paged_bytes: int) -> RecoveredLog:
         synced=synced,
         unconfirmed=list(_ranges_after(synced, kept)),
         floor=floor,
+        commit_index=max(map(commit_index_of, marks), default=0),
         garbage=[scan.number for scan in scans if scan.number not in kept_numbers],
     )
 
@@ -154,12 +157,12 @@ def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> Segment
 
 def _marks_of(scan: SegmentScan) -> Iterator[Record]:
     """Return the MARKs of a segment, except the stray ones after its last intact record."""
-    return (record for record in scan.records if record.kind == MARK and _has_floor(record))
+    return (record for record in scan.records if record.kind == MARK and _has_body(record))
 
 
-def _has_floor(record: Record) -> bool:
-    """Return whether a MARK's body has the size of a floor, so that ``floor_of`` can read it."""
-    return len(record.body) == FLOOR_BYTES
+def _has_body(record: Record) -> bool:
+    """Return whether a MARK's body has the right size, so that ``floor_of`` can read it."""
+    return len(record.body) == MARK_BODY_BYTES
 
 
 def _read_header(data: bytes, seed: int, path: Path) -> SegmentHeader | None:
@@ -274,7 +277,7 @@ def _replay_reset(contents: SegmentedLog, record: Record) -> bool:
 
 # Record kind -> function that applies such a record, and returns whether the record fits the log.
 _REPLAYERS: Final[dict[int, Callable[[SegmentedLog, Record], bool]]] = {
-    MARK: lambda _contents, record: _has_floor(record),
+    MARK: lambda _contents, record: _has_body(record),
     END: _replay_end,
     RESET: _replay_reset,
 }

@@ -1,0 +1,88 @@
+"""A node that restarts without a quorum restores the state that it has served, or refuses to answer."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftq_cluster.backends.raft.messages import AppendEntries, encode
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Queues
+from raftq_cluster.service.diagnostics.problems import find_problems
+from raftq_cluster.service.refusals import Refusal
+from tests.simulation.node import SimNode
+from tests.simulation.simulation import undisturbed
+from tests.simulation.steady_run import Run
+from tests.support.state_machine.task_table import modify
+from tests.support.virtual.disk import Loss
+
+TASKS = 5
+
+
+@pytest.fixture(autouse=True)
+def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
+    with undisturbed():
+        yield
+
+
+def survivor(*, idle_s: float, is_leader: bool = True) -> tuple[Run, SimNode]:
+    """Insert tasks at one node, cut the power of all nodes ``idle_s`` later, and start only that one."""
+    run = Run(1).form()
+    node = run.leader() if is_leader else run.follower()
+    for number in range(TASKS):
+        insert = modify(inserts=[op.Insert("/a", f"t{number}")])
+        run.result(node, lambda insert=insert: node.service.run([insert]))  # type: ignore[misc]
+    run.wait(idle_s)
+    for one in run.nodes:
+        one.may_start = one is node
+        one.cut_power(Loss.EVERYTHING)
+    node.start()
+    run.wait(10.0, lambda: node.is_serving)
+    return run, node
+
+
+def stale_count(run: Run, node: SimNode) -> int:
+    answer = run.result(node, lambda: node.service.read(Queues((), (), 1), stale=True))
+    return sum(queue.tasks for queue in answer.value)
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_restart_without_quorum_restores_the_committed_state(is_leader: bool) -> None:
+    assert stale_count(*survivor(idle_s=2.5, is_leader=is_leader)) == TASKS
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_restart_that_lost_the_commit_index_refuses_reads_until_there_is_a_quorum(
+    is_leader: bool,
+) -> None:
+    run, node = survivor(idle_s=0.0, is_leader=is_leader)
+    with pytest.raises(Refusal, match="raftqd force-new-cluster"):
+        stale_count(run, node)
+    with pytest.raises(Refusal, match="raftqd force-new-cluster"):
+        run.result(node, lambda: anext(node.service.export(stale=True)))
+    for other in run.nodes:
+        other.may_start = True
+        other.start()
+    run.wait(10.0, lambda: node.backend.status().ready)
+    assert stale_count(run, node) == TASKS
+
+
+@pytest.mark.parametrize("idle_s", [0.0, 2.5])
+def test_find_problems_names_the_recovery_procedure_without_a_quorum(idle_s: float) -> None:
+    run, node = survivor(idle_s=idle_s)
+    _, (problem, *_) = run.result(node, lambda: find_problems(node.service))
+    assert problem.severity == "critical"
+    assert "raftqd force-new-cluster" in f"{problem.why} {problem.do}"
+
+
+def test_restarted_node_stops_if_a_leader_lacks_its_committed_entries() -> None:
+    run, node = survivor(idle_s=2.5)
+    running, log = node.running, node.probe.wal.memory
+    term, before = log.last_term + 1, log.last_index - 1
+    append = AppendEntries(term, 1, 0, 0, before, log.term_at(before), True, ((term, b"\1"),))
+    peer = next(other.name for other in run.nodes if other is not node)
+    node.is_damaged = True  # so that the simulation accepts its end
+    node.process.deliver(lambda: running.engine.on_frame(peer, encode(append)))
+    run.wait(0.1)
+    assert running.statuses.has_lost_commits
+    assert log.last_term == term - 1
