@@ -24,6 +24,7 @@ from raftq_cluster.service.service import Service
 from tests.simulation.clock import ProcessClock
 from tests.simulation.disk import SimDisk, SimRunner, in_thread
 from tests.simulation.network import SimNetwork
+from tests.simulation.orphaned_leases import OrphanedLeases
 from tests.simulation.process import ProcessLoop
 from tests.simulation.states import states_of
 from tests.simulation.world import NS_PER_S, Event
@@ -166,6 +167,7 @@ class SimNode:
             ),
         )
         self.service = Service(self.backend, cluster.limits, id_source(f"{label}."))
+        OrphanedLeases(self)
         world.note(f"{self.name} starts, life {self.lives}")
         cluster.coverage.lives += 1
         service = self.service

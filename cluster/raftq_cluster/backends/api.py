@@ -453,8 +453,11 @@ class Backend(Protocol):
         """
         ...
 
-    def stop_waiting(self, number: int) -> None:
-        """Unregister a waiting claim. If it is already in a pending log entry, the listener still gets its outcome."""
+    def stop_waiting(self, number: int) -> bool:
+        """Unregister a waiting claim. Return True if it was registered and is certainly in no log entry.
+
+        Otherwise the listener may still get its outcome.
+        """
         ...
 
     def on_handoff(self, listener: HandoffListener) -> None:

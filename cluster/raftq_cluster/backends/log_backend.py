@@ -178,8 +178,8 @@ class LogBackend(ABC):
     def wait(self, number: int, claim: Claim) -> None:
         self._waiting_claims.add((_THIS_PROCESS, number), claim)
 
-    def stop_waiting(self, number: int) -> None:
-        self._waiting_claims.remove((_THIS_PROCESS, number))
+    def stop_waiting(self, number: int) -> bool:
+        return self._waiting_claims.remove((_THIS_PROCESS, number))
 
     def on_handoff(self, listener: HandoffListener) -> None:
         self._on_handoff = listener

@@ -20,6 +20,12 @@ No task must stay ready while a waiter for its queue is idle. Three rules close 
 * A delayed task, or one whose lease has expired, becomes ready only when a log entry advances the log time. So
   ``TickTimer`` submits an empty operation, a *tick*, at that time.
 
+No task must stay leased to nobody. A handoff may be in the leader's log long before this node hears of it, so:
+
+* Unless the backend can rule that out, a waiter whose time is up claims once more, and gets the outcome of that claim.
+  If that fails, its outcome is unknown, and the client retries with its idempotency key.
+* Tasks that arrive for a waiter that has gone are released. ``release_tasks`` retries that until the node can write.
+
 Two kinds of waiters never claim. One with the limit 0 only tells ``workers`` that a busy worker is still there. One
 that *only watches* ends with the outcome ``WOKEN`` when it is woken, and its caller decides whether to claim (see
 ``shards/waiting_claims``).
@@ -31,16 +37,17 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final, TypeGuard
 
-from raftq_cluster.backends.api import Backend, LongPoll, Ready, Sink, WorkerStatus
-from raftq_cluster.backends.sinks import discard_outcomes
+from raftq_cluster.backends.api import UNKNOWN, Backend, LongPoll, Ready, Sink, WorkerStatus
+from raftq_cluster.backends.sinks import Submit, discard_outcomes
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome
+from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome, Refused
 from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quota
 from raftq_cluster.service.workers import Wait, Workers
 
 # Delay before a retry while there is no leader: short compared with an election, yet long enough to cause no load.
 RETRY_MS: Final = 100
+MAX_RELEASE_S: Final = 300.0  # how long a release is retried: as long as the claim's key is kept
 NO_TASKS: Final = Claimed(())
 WOKEN: Final = NotDone("unavailable", "a task may be ready: claim again")
 # A claim with the limit 0 waits under this name, which no queue can have, so that no task wakes it.
@@ -52,7 +59,9 @@ class _Waiter:
         "claim",
         "in_flight",
         "is_ending",
+        "is_registered",
         "last_attempt",
+        "may_have_tasks",
         "only_watches",
         "order",
         "sink",
@@ -74,6 +83,8 @@ class _Waiter:
         self.in_flight = False
         self.last_attempt = 0  # the value of ``Waiters._clock`` at that attempt
         self.woken_by: list[str] = []  # the queues whose new tasks woke this waiter
+        self.is_registered = False  # with the backend, for a handoff
+        self.may_have_tasks = False  # from a handoff that this node has not heard of
         # The end.
         self.is_ending = False  # timed out or cancelled, so it must not become idle again
         self.sink: Sink | None = sink  # None after the response, or after cancellation
@@ -241,6 +252,7 @@ class Waiters:
             for waiter in list(self._by_key.get(record_key(key, token), ())):
                 may_be_handed_tasks = not (waiter.in_flight or waiter.only_watches)
                 self.workers.note_cancelled(waiter.claim.claimant, waiter.wait, waiter.tenant)
+                waiter.is_registered = False  # the ``Withdraw`` takes the place of a last claim
                 self._end_wait(waiter)
                 if may_be_handed_tasks:
                     withdraw = op.Withdraw(op.WITHDRAW, waiter.claim.header)
@@ -259,8 +271,8 @@ class Waiters:
         """Undo an outcome that its caller will not use: release its tasks, or pass ``WOKEN`` on to the next waiter."""
         if outcome == WOKEN:
             self._wake(claim.queues)
-        elif release := release_operations(claim, outcome):
-            self._backend.submit(release, discard_outcomes)
+        else:
+            release_tasks(self._backend.submit, claim, outcome)
 
     def _choose(self, name: str, count: int, woken: dict[int, _Waiter]) -> None:
         """Add up to ``count`` idle waiters of a queue to ``woken``, the oldest first."""
@@ -294,17 +306,26 @@ class Waiters:
             waiter.in_flight = True
             waiter.last_attempt = self._clock
             # The backend must not claim for this waiter too while its own claim is in flight.
-            self._backend.stop_waiting(waiter.order)
+            self._unregister(waiter)
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             for waiter, outcome in zip(waiters, outcomes, strict=True):
                 self._on_outcome(waiter, index, outcome)
 
-        self._submit_to_service([LongPoll._make(waiter.claim) for waiter in waiters], on_outcomes)
+        # A last claim bypasses the service, because it must also run while the node stops.
+        submit = self._backend.submit if waiters[0].is_ending else self._submit_to_service
+        submit([LongPoll._make(waiter.claim) for waiter in waiters], on_outcomes)
+
+    def _unregister(self, waiter: _Waiter) -> None:
+        if waiter.is_registered:
+            waiter.is_registered = False
+            waiter.may_have_tasks = not self._backend.stop_waiting(waiter.order)
 
     def _on_outcome(self, waiter: _Waiter, index: int, outcome: Outcome) -> None:
         """Answer a waiter whose claim has returned, or submit the claim again, or let it continue to wait."""
-        waiter.in_flight = False
+        if waiter.may_have_tasks and isinstance(outcome, NotDone):
+            outcome = NotDone(UNKNOWN, outcome.detail)
+        waiter.in_flight = waiter.is_registered = waiter.may_have_tasks = False
         woken_by, waiter.woken_by = waiter.woken_by, []
         if waiter.is_ending or not found_nothing(outcome):
             self._finish(waiter, index, outcome)
@@ -313,6 +334,7 @@ class Waiters:
             self._submit_claims([waiter])
         else:
             # From now on, the backend may claim a new task for this waiter (see ``on_handoff``).
+            waiter.is_registered = True
             self._backend.wait(waiter.order, waiter.claim)
 
     def _wake_successors(self, woken_by: list[str], outcome: Outcome) -> None:
@@ -335,7 +357,12 @@ class Waiters:
     def _end_wait(self, waiter: _Waiter, outcome: Outcome = NO_TASKS) -> None:
         """Answer a waiter with no tasks. If its claim is in flight, the outcome of that claim answers it instead."""
         waiter.is_ending = True
-        if not waiter.in_flight:
+        if waiter.in_flight:
+            return
+        self._unregister(waiter)
+        if waiter.may_have_tasks and outcome is NO_TASKS:
+            self._submit_claims([waiter])
+        else:
             self._finish(waiter, self._backend.status().index, outcome)
 
     def _finish(self, waiter: _Waiter, index: int, outcome: Outcome) -> None:
@@ -377,19 +404,39 @@ class Waiters:
                 self._by_key.pop(key, None)
 
 
-def release_operations(claim: op.Claim, outcome: Outcome) -> list[op.Operation]:
-    """Return the operations that release the tasks that a claim got, if any.
+def release_tasks(submit: Submit, claim: op.Claim, outcome: Outcome) -> None:
+    """Release the tasks that a claim got, if any. Keep trying during an outage, for up to ``MAX_RELEASE_S``.
 
     The tasks of a retried claim stay claimed until their leases expire, because the client may have received them with
     the other response. For that reason ``Withdraw`` is preferred: it does nothing if the claim is retried before it.
     """
     if not _is_fresh_claim(outcome) or not outcome.tasks:
-        return []
-    if record_key_of(claim):
-        return [op.Withdraw(op.WITHDRAW, claim.header)]
+        return
     # Keep each task in its queue (None), and make it ready after a delay of 0.
     changes = [op.Change(row.id, row.version, None, op.DELAY, 0) for row in outcome.tasks]
-    return [op.Modify(op.MODIFY, (), claim.claimant, changes=changes)]
+    modify = op.Modify(op.MODIFY, (), claim.claimant)
+    is_keyed = bool(record_key_of(claim))
+    release = (
+        op.Withdraw(op.WITHDRAW, claim.header) if is_keyed else modify._replace(changes=changes)
+    )
+    # A failed attempt may have been applied. A second ``Withdraw`` would then take the tasks from a later claim with
+    # the same key. So each retry first checks that the tasks have not changed.
+    check = modify._replace(depends=[op.Depend(row.id, row.version) for row in outcome.tasks])
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + MAX_RELEASE_S
+
+    def attempt(operation: op.Operation) -> None:
+        submit([operation], lambda _index, outcomes: on_outcome(operation, outcomes[0]))
+
+    def on_outcome(operation: op.Operation, result: Outcome) -> None:
+        refusal = result.code if isinstance(result, Refused) else ""
+        if isinstance(result, NotDone) or refusal == "store_full":
+            if loop.time() < deadline_s:
+                loop.call_later(RETRY_MS / 1000, attempt, check)
+        elif operation is check and not refusal:
+            attempt(release)
+
+    attempt(release)
 
 
 def _is_fresh_claim(outcome: Outcome) -> TypeGuard[Claimed]:

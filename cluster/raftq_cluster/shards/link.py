@@ -17,14 +17,13 @@ from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import ReadResult, Sink
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.transport.api import MAX_FRAME_BYTES, PeerRequestError
-from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import Result, Verb
-from raftq_cluster.service.waiters import WOKEN, release_operations
+from raftq_cluster.service.waiters import WOKEN, release_tasks
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
 from raftq_cluster.shards.owners import Owners
@@ -226,8 +225,8 @@ class Link:
         """Release the tasks that were claimed for a caller that is gone, or, for ``WOKEN``, wake the next waiter."""
         if outcome == WOKEN and self._current is not None:
             self._current.send(0, wire.WAKE, encode_segment([claim]))
-        elif release := release_operations(claim, outcome):
-            self.submit(release, discard_outcomes)
+        else:
+            release_tasks(self.submit, claim, outcome)
 
     async def read(self, query: Any, *, stale: bool = False, tenant: str = "") -> ReadResult:
         """Run a query of ``wire.QUERIES`` within the quota of ``tenant``. Raises as ``Service.read``."""

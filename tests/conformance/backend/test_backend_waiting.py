@@ -34,9 +34,10 @@ async def test_wait_gets_task_in_entry_that_inserts_it(subject):
     for number in (1, 2, 3):
         subject.backend.wait(number, claim("/a", "/b", claimant=f"w{number}"))
     subject.backend.stop_waiting(1)
-    subject.backend.stop_waiting(1)
+    assert not subject.backend.stop_waiting(1)
     await subject.run(insert("x"), insert("y", "/other"), insert("z", delay_ms=5_000))
     assert (handoffs.ids, handoffs.indexes) == ({2: ["x"]}, [subject.backend.status().index])
+    assert not subject.backend.stop_waiting(2)
     await subject.run(insert("v", "/b"))
     assert handoffs.ids == {2: ["x"], 3: ["v"]}
 

@@ -107,8 +107,8 @@ class HeldBackend:
         if self.hands_over:
             self._memory.wait(number, claim)
 
-    def stop_waiting(self, number: int) -> None:
-        self._memory.stop_waiting(number)
+    def stop_waiting(self, number: int) -> bool:
+        return self._memory.stop_waiting(number) or not self.hands_over
 
     def on_outage(self, listener: Callable[[str], None]) -> None:
         self.set_outage = listener

@@ -333,13 +333,13 @@ async def test_drain_returns_false_on_timeout(node):
 
 @pytest.mark.asyncio
 async def test_is_settled_is_true_only_with_nothing_in_flight(node):
-    assert node.engine.is_config_committed
+    assert node.engine.is_quiescent
     node.submit(put("a"))
-    assert not node.engine.is_config_committed
+    assert not node.engine.is_quiescent
     await node.turn()
-    assert not node.engine.is_config_committed
+    assert not node.engine.is_quiescent
     await node.sync()
-    assert node.engine.is_config_committed
+    assert node.engine.is_quiescent
 
 
 @pytest.mark.asyncio

@@ -171,13 +171,14 @@ class Engine:
         return (self._applied_term, self.core.last_applied) >= self._log_end_at_start
 
     @property
-    def is_config_committed(self) -> bool:
-        """Whether the node is serving, has no proposal of its own in progress, and has no entries left to apply."""
+    def is_quiescent(self) -> bool:
+        """Whether the node is serving, has no proposal of its own in progress, and has no entries left to apply.
+
+        Uncommitted entries count too, because one may hand a task to a claim that has waited at this node.
+        """
         if not (self.is_serving and self._forwarding.is_idle):
             return False
-        if self.consensus.is_leader:  # its uncommitted entries count too
-            return self.core.last_applied == self._config_log.memory.last_index
-        return self.core.last_applied == self.core.commit_index
+        return self.core.last_applied == self._config_log.memory.last_index
 
     @property
     def can_read_locally(self) -> bool:

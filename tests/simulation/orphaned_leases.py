@@ -1,0 +1,73 @@
+"""Notice a task that is leased to nobody: the leader has handed it to a waiting claim, but no client has received it.
+
+The node of that claim must release the task as soon as it can write again, without waiting for the lease to expire.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from raftq_cluster.backends.api import Sink
+from raftq_cluster.core.operations import Claim, Tick
+from raftq_cluster.core.outcomes import Claimed, Done, Outcome, TaskRow
+from raftq_cluster.core.tables.idempotency import record_key_of
+
+if TYPE_CHECKING:
+    from tests.simulation.node import SimNode
+
+PAUSE_S: Final = 0.3
+WRITES: Final = 3  # a node that has completed so many in a row has had the time for a release
+
+
+class OrphanedLeases:
+    """Watches the waiting claims of one process. Create it before the service starts."""
+
+    def __init__(self, node: "SimNode") -> None:
+        self._node, self._process, self._service = node, node.process, node.service
+        self._delivered: set[tuple[str, int]] = set()
+        waiters: Any = node.service._waiters
+        self._add, waiters.add = waiters.add, self._watched_add
+        self._on_handoff, waiters.on_handoff = waiters.on_handoff, self._watched_handoff
+
+    def _watched_add(
+        self, claim: Claim, wait_ms: int, sink: Sink, *rest: Any, **options: Any
+    ) -> Callable[..., None]:
+        def deliver(index: int, outcomes: Sequence[Outcome]) -> None:
+            self._delivered.update((row.id, row.version) for row in _tasks_of(outcomes[0]))
+            sink(index, outcomes)
+
+        cancel: Callable[..., None] = self._add(claim, wait_ms, deliver, *rest, **options)
+        return cancel
+
+    def _watched_handoff(self, index: int, number: int, claim: Claim, outcome: Outcome) -> None:
+        self._on_handoff(index, number, claim, outcome)
+        for row in _tasks_of(outcome):
+            if (row.id, row.version) not in self._delivered:
+                self._node.cluster.coverage.counts["tasks handed to a claim that did not wait"] += 1
+                self._process.create_task(self._expect_release(claim, row))
+
+    async def _expect_release(self, claim: Claim, row: TaskRow) -> None:
+        writes = 0
+        while writes < WRITES:
+            await asyncio.sleep(PAUSE_S)
+            if not self._is_orphaned(claim, row):
+                return
+            _, (outcome,) = await self._service.run([Tick()])
+            writes = writes + 1 if isinstance(outcome, Done) else 0
+        if self._is_orphaned(claim, row):
+            report = self._node.cluster.checker.report
+            report(f"{self._process.name} leaves the task {row.id} leased to nobody")
+
+    def _is_orphaned(self, claim: Claim, row: TaskRow) -> bool:
+        machine = self._node.running.applier.machine
+        if key := record_key_of(claim):  # a retry may have delivered the task at another node
+            record = machine.keys.get(key)
+            if record is None or type(record.outcome()) is not Claimed:
+                return False
+        task = machine.tasks.get(row.id)
+        is_leased = task is not None and task.version == row.version
+        return is_leased and (row.id, row.version) not in self._delivered
+
+
+def _tasks_of(outcome: Outcome) -> Sequence[TaskRow]:
+    return outcome.tasks if isinstance(outcome, Claimed) else ()

@@ -1,0 +1,107 @@
+"""The leader hands a task to a claim that waits at a follower, just after their link was cut."""
+
+from collections.abc import Iterator, Sequence
+
+import pytest
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
+from raftq_cluster.service import waiters
+from tests.simulation.simulation import undisturbed
+from tests.simulation.steady_run import Run
+from tests.support.state_machine.task_table import modify
+
+KEYS = pytest.mark.parametrize("key", ["", "k"])
+
+
+@pytest.fixture(autouse=True)
+def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
+    with undisturbed():
+        yield
+
+
+class WaitingClaim(Run):
+    """A cluster with a claim that has waited at a follower for 0.3 s of its one second."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(1)
+        self.form().wait(1.0)
+        self.node, self.outcomes = self.follower(), list[Outcome]()
+        header = op.RequestHeader(key, b"claim") if key else ()
+        self.claim = op.Claim(op.CLAIM, header, "worker", ("/q",), 60_000, 1, serial=False)
+        self.node.process.deliver(lambda: self.node.service.claim(self.claim, 1_000, self._note))
+        self.wait(0.3)
+
+    def _note(self, _index: int, outcomes: Sequence[Outcome]) -> None:
+        self.outcomes += outcomes
+
+    def at_leader(self, operation: op.Operation) -> Outcome:
+        _, (outcome,) = self.result(self.leader(), lambda: self.leader().service.run([operation]))
+        return outcome  # type: ignore[no-any-return]
+
+    def hand_over(self) -> None:
+        self.cluster.fabric.cut(self.node.name, self.leader().name)
+        self.cluster.fabric.cut(self.leader().name, self.node.name)
+        self.at_leader(modify(inserts=[op.Insert("/q", "task")]))
+        assert self.claimant() == "worker"
+
+    def claimant(self) -> str:
+        found = self.leader().backend.find_task("task")
+        assert found is not None
+        return found[1]
+
+    def is_claimable(self) -> bool:
+        outcome = self.at_leader(self.claim._replace(header=(), claimant="other"))
+        return isinstance(outcome, Claimed) and bool(outcome.tasks)
+
+
+@KEYS
+def test_claim_has_an_unknown_outcome_and_its_task_is_released_after_the_outage(key: str) -> None:
+    run = WaitingClaim(key)
+    run.hand_over()
+    run.wait(4.0)
+    assert [isinstance(it, NotDone) and it.code for it in run.outcomes] == ["outcome_unknown"]
+    run.cluster.fabric.heal()
+    run.wait(3.0)
+    assert run.is_claimable()
+
+
+def test_claim_gets_its_task_if_the_link_heals_soon_after_the_end_of_its_wait() -> None:
+    run = WaitingClaim("k")
+    run.hand_over()
+    run.wait(0.9)
+    run.cluster.fabric.heal()
+    run.wait(2.0)
+    (outcome,) = run.outcomes
+    assert isinstance(outcome, Claimed)
+    assert [row.id for row in outcome.tasks] == ["task"]
+
+
+def test_release_leaves_the_task_to_a_retry_of_the_claim() -> None:
+    run = WaitingClaim("k")
+    run.hand_over()
+    run.wait(4.0)
+    run.at_leader(run.claim)
+    run.cluster.fabric.heal()
+    run.wait(3.0)
+    assert not run.is_claimable()
+
+
+def test_wait_ends_without_a_log_entry_if_no_task_arrives() -> None:
+    run = WaitingClaim("k")
+    index = run.leader().backend.status().index
+    run.wait(1.0)
+    assert (run.outcomes, run.leader().backend.status().index) == ([Claimed(())], index)
+
+
+def test_orphaned_leases_notices_a_release_that_is_not_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(waiters, "MAX_RELEASE_S", 0.0)
+    run = WaitingClaim("k")
+    run.hand_over()
+    run.wait(4.0)
+    run.cluster.fabric.heal()
+    run.simulation.until(run.simulation.world.now_s + 4.0)
+    assert "leased to nobody" in " ".join(run.cluster.checker.violations)
