@@ -9,21 +9,21 @@ import secrets
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import msgspec
 
 from raftq.cli.invocation import Invocation
-from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses
+from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses, verify_addresses
 from raftq.errors import RaftqError
 from raftq.platforms import sync
 from raftq.transport.credentials import Credentials, with_defaults
-from raftq.transport.urls import Address, split_secret
+from raftq.transport.urls import Address, parse_urls, split_secret
 
 if TYPE_CHECKING:
     from raftq.wire.export_file import Footer, ImportReply
-    from raftq.wire.membership import ClusterReply
 
 STDIO: Final = "-"
 _PRIVATE_MODE: Final = 0o600  # an export contains the values of all tasks
@@ -37,19 +37,25 @@ _COUNT_LABELS: Final = (
 )
 
 
-def resolve_nodes(invocation: Invocation) -> tuple[Credentials, list[Address]]:
-    """Return the credentials to use, and the HTTP addresses of the nodes."""
+def resolve_nodes(
+    invocation: Invocation, *, is_one_node: bool = False
+) -> tuple[Credentials, list[Address]]:
+    """Return the credentials to use, and HTTP addresses that the user has given or that are verified.
+
+    With ``is_one_node``, a URL of the text protocol yields only the node that responds there.
+    """
     url = invocation.resolved_url
     names = ("token_file", "ca", "cert", "key")
     files = {name: getattr(invocation, name) for name in names}
-    _, token_in_url = split_secret(url)
+    bare_url, token_in_url = split_secret(url)
     credentials = with_defaults(Credentials(**files), token_in_url)
 
-    def cluster() -> "ClusterReply":
-        with invocation.client() as client:
-            return client.cluster()
-
-    return credentials, http_addresses(url, cluster)
+    cluster = cache(invocation.cluster)
+    addresses = http_addresses(url, cluster)
+    if addresses != parse_urls(bare_url):
+        node = cluster().node if is_one_node else ""
+        addresses = asyncio.run(verify_addresses(addresses, credentials, cluster(), node))
+    return credentials, addresses
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from raftq.cli.option_types import DURATION
 if TYPE_CHECKING:
     from raftq import Client
     from raftq.cli.output import Printer
+    from raftq.wire.membership import ClusterReply
 
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 TIMEOUT_S: Final = 10.0  # longer than a leader election, but short enough for interactive use
@@ -141,8 +142,21 @@ class Invocation:
         else:
             self.say(f"{subject} {action}")
 
+    def cluster(self) -> "ClusterReply":
+        """Ask a node of the URL for its cluster."""
+        with self.client() as client:
+            return client.cluster()
+
+    def cluster_name(self) -> str:
+        """Return the id, the shard and the URL of the cluster, for messages. This asks a node."""
+        from raftq.transport.urls import split_secret
+
+        cluster = self.cluster()
+        shard = f" (shard {cluster.shard})" if cluster.shard else ""
+        return f"cluster {cluster.cluster_id}{shard} at {split_secret(self.resolved_url)[0]}"
+
     def confirm(self, question: str) -> None:
-        """Ask for confirmation of an irreversible action, unless ``--yes`` was given.
+        """Name the cluster, and ask for confirmation of an irreversible action, unless ``--yes`` was given.
 
         Raises:
             click.UsageError: stdin is not a terminal.
@@ -152,7 +166,7 @@ class Invocation:
             return
         if not sys.stdin.isatty():
             raise click.UsageError(f"{question} stdin is not a terminal; pass --yes.")
-        if not click.confirm(question, err=True):
+        if not click.confirm(f"In {self.cluster_name()}: {question}", err=True):
             self.say("nothing was changed")
             raise click.exceptions.Exit(ERROR)
 

@@ -4,6 +4,7 @@ The client verifies an export while it downloads it (``raftq.wire.export_file``)
 module opens no file: the caller reads and writes the bytes.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -37,6 +38,8 @@ _HTTP_SCHEMES: Final = {"raftq": "http", "raftqs": "https"}  # for URLs of the t
 def http_addresses(url: str, cluster: "Callable[[], ClusterReply]") -> list[Address]:
     """Return the HTTP addresses of the nodes: from ``url`` if it is an HTTP URL, otherwise from ``cluster()``.
 
+    Pass the latter through :func:`verify_addresses` before you use them.
+
     Raises:
         RaftqError: ``url`` is invalid, ``cluster`` failed, or no node reports an HTTP address.
     """
@@ -55,6 +58,38 @@ def http_addresses(url: str, cluster: "Callable[[], ClusterReply]") -> list[Addr
     if not addresses:
         raise Unavailable("no node reports an HTTP address: pass one in the URL (http://HOST:PORT)")
     return addresses
+
+
+async def verify_addresses(
+    addresses: Sequence[Address], credentials: Credentials, cluster: "ClusterReply", node: str = ""
+) -> list[Address]:
+    """Return the addresses at which a node of ``cluster`` responds; with ``node``, only that one. Sends no token.
+
+    A node reports its own view of its address. Through a tunnel or a mapped port, that can be someone else's.
+
+    Raises:
+        Unavailable: there is no such address.
+    """
+    expected = f"{cluster.cluster_id}/{cluster.shard}" if cluster.shard else cluster.cluster_id
+
+    async def problem_at(address: Address) -> str:
+        channel = HttpChannel(address, credentials)
+        try:
+            its_cluster, its_node = await channel.identify()
+        except RaftqError as error:
+            return error.detail
+        finally:
+            await channel.close()
+        if its_cluster != expected:
+            return f"{address} is not a node of this cluster"
+        return f"{address} is not the node {node}" if node and its_node != node else ""
+
+    problems = await asyncio.gather(*map(problem_at, addresses))
+    if all(problems):
+        raise Unavailable(
+            f"no HTTP port of the cluster {expected} can be reached: {problems[0]}. Pass one with --url http://HOST:PORT"
+        )
+    return [address for address, problem in zip(addresses, problems, strict=True) if not problem]
 
 
 async def export(

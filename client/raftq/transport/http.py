@@ -164,9 +164,14 @@ class HttpChannel:
         while self._calls:
             answered_at = self._answered_at
             await asyncio.sleep(QUIET_S)
-            if self._answered_at == answered_at and 0 < len(self._calls) < MAX_CONNECTIONS:
+            if self._answered_at != answered_at:
+                detector.note_answer(0.0)
+            elif 0 < len(self._calls) < MAX_CONNECTIONS:
                 pong_s = detector.timeout_s(PONG_S, min(self._calls.values()) - monotonic())
-                if not await self.probe("/livez", pong_s) and self._answered_at == answered_at:
+                pinged_at = monotonic()
+                if await self.probe("/livez", pong_s):
+                    detector.note_answer(monotonic() - pinged_at)
+                elif self._answered_at == answered_at:
                     detector.note_failure()
                     for call in self._calls:
                         call.reschedule(0)
@@ -179,6 +184,22 @@ class HttpChannel:
         except (aiohttp.ClientError, OSError):
             return 0
         return response.status
+
+    async def identify(self) -> tuple[str, str]:
+        """Return the cluster and the id of the node at this address, or empty strings. This sends no token.
+
+        Raises:
+            RaftqError: nothing responds there in time, or its certificate is not trusted.
+        """
+        try:
+            async with (
+                asyncio.timeout(self._connect_s),
+                self._get_session().get(f"{self._base}/livez", allow_redirects=False) as response,
+            ):
+                header = response.headers.get
+                return header("X-Raftq-Cluster", ""), header("X-Raftq-Node", "")
+        except (aiohttp.ClientError, OSError) as error:
+            raise self._request_error(error) from error
 
     async def download(self, path: str) -> AsyncIterator[bytes]:
         """Send a GET request, and yield the body of the response in chunks.

@@ -42,7 +42,7 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
     )
     from raftq.client import backup
 
-    credentials, addresses = resolve_nodes(invocation)
+    credentials, addresses = resolve_nodes(invocation, is_one_node=stale)
     with os_errors_as_bad_file(path), opened_for_writing(path, force=force) as write:
         sections = asyncio.run(backup.export(addresses, credentials, write, stale=stale))
     for header, footer in sections:

@@ -91,9 +91,8 @@ def _import(
                 return
         credentials, addresses = resolve_nodes(invocation)
         if replaces:
-            invocation.confirm(
-                f"Delete all tasks, docs and settings of the store at {addresses[0].host}?"
-            )
+            invocation.confirm("Delete all tasks, docs and settings?")
+            invocation.say(f"replacing the data of {invocation.cluster_name()}")
         importing = backup.import_state(
             addresses, credentials, read_chunks_async(path), is_paused=is_paused, replaces=replaces
         )
@@ -115,7 +114,8 @@ def _abandon(invocation: Invocation) -> None:
     from raftq.cli.backup import resolve_nodes
     from raftq.client import backup
 
-    invocation.confirm("Drop everything that the unfinished import has left in this store?")
+    invocation.confirm("Drop everything that the unfinished import has left?")
     credentials, addresses = resolve_nodes(invocation)
+    invocation.say(f"abandoning the import into {invocation.cluster_name()}")
     asyncio.run(backup.abandon_import(addresses, credentials))
     invocation.say("the unfinished import is dropped; the store is empty")

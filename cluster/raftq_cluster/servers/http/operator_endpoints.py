@@ -39,9 +39,11 @@ _Handler: TypeAlias = Callable[
 async def livez(
     context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
-    """Serve the liveness probe, always with status 200."""
+    """Serve the liveness probe, always with status 200. It names the cluster, for clients that have yet to send a token."""
     del request, service, flags
-    return context.responses.raw(b"ok\n", _TEXT)
+    status = context.service.cluster()
+    cluster = f"{status.cluster_id}/{status.shard}" if status.shard else status.cluster_id
+    return context.responses.raw(b"ok\n", _TEXT, headers={"X-Raftq-Cluster": cluster})
 
 
 async def readyz(
