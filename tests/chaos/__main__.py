@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.chaos import disks, html_report, report
+from tests.chaos.balancer import balanced
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults.schedule import NEEDS_DISKS, plan
 from tests.chaos.guarantees import Verdict
@@ -84,7 +85,8 @@ class Run:
             await cluster.start_all()
             watch = asyncio.create_task(cluster.watch())
             sampling = asyncio.create_task(self.timeline.sample(cluster.processes))
-            await self._rounds(cluster, names)
+            async with balanced(self._folder, network, places if options.balancer else ()) as urls:
+                await self._rounds(cluster, names, urls)
             sampling.cancel()
             watch.cancel()
             await asyncio.gather(*(cluster.stop(id_) for id_ in cluster.nodes))
@@ -106,14 +108,16 @@ class Run:
         else:  # no fault was injected yet, so the likely cause is this machine: a port in use, say
             self._setup.broken.append(HARNESS_ERROR + sentence.removeprefix(HARNESS_ERROR))
 
-    async def _rounds(self, cluster: ChaosCluster, names: list[str]) -> None:
+    async def _rounds(self, cluster: ChaosCluster, names: list[str], urls: list[str]) -> None:
         options = self._options
         round_s = options.minutes * 60 / options.rounds
         planned = plan(options.seed, options.nodes, names, options.rounds, round_s)
         for number, faults in enumerate(planned, 1):
             if options.only in {0, number} and not self._has_findings():
                 say(f"round {number} of {options.rounds}")
-                self._round = Round(number, options.seed, cluster, self._folder, say, self.timeline)
+                self._round = Round(
+                    number, options.seed, cluster, self._folder, say, self.timeline, urls
+                )
                 self.results.append(self._round.result)
                 await self._round.run(faults, round_s, alone=options.alone or number % 2 == 0)
 

@@ -125,6 +125,7 @@ class Options(NamedTuple):
     alone: bool = False  # one fault at a time
     backend: str = "raft"
     report: str = ""  # the HTML file
+    balancer: bool = False  # the application reaches the nodes through HAProxy
 
     @property
     def fault_groups(self) -> dict[str, dict[str, str]]:
@@ -157,6 +158,8 @@ class Options(NamedTuple):
             parts.append(f"--faults {','.join(self.faults)}")
         if self.proxies:
             parts.append("--proxies")
+        if self.balancer:
+            parts.append("--balancer")
         if self.alone:
             parts.append("--alone")
         if self.mutant:
@@ -191,6 +194,8 @@ def _parser() -> argparse.ArgumentParser:
         help="seed of the fault schedule (default: random)")  # fmt: skip
     add("--alone", action="store_true",
         help="inject one fault at a time in all rounds, not only in every second one")  # fmt: skip
+    add("--balancer", action="store_true",
+        help="give the application one address, that of HAProxy in front of all nodes")  # fmt: skip
     add("--proxies", action="store_true", help="use TCP proxies even as root")
     add("--round", type=int, default=0, metavar="N", help="run only round N of the schedule")
     add("--mutant", default="", metavar="NAME",
@@ -211,11 +216,11 @@ def arguments() -> Options:
     names = tuple(name for name in given.faults.split(",") if name)
     options = Options(given.seed, given.nodes, given.minutes, names, given.proxies, given.mutant,
                       given.round, given.keep, given.out, given.alone, given.backend,
-                      given.report)  # fmt: skip
+                      given.report, given.balancer)  # fmt: skip
     if given.backend == "postgres" and (
-        given.alone or given.proxies or given.mutant or given.round
+        given.alone or given.balancer or given.proxies or given.mutant or given.round
     ):
-        parser.error("--alone, --proxies, --mutant and --round need --backend raft")
+        parser.error("--alone, --balancer, --proxies, --mutant and --round need --backend raft")
     if not 0 <= options.only <= options.rounds:
         parser.error(f"--round: {given.minutes:g} minutes have rounds 1 to {options.rounds}")
     if unknown := set(options.fault_names()).difference(*options.fault_groups.values()):

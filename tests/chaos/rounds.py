@@ -70,7 +70,9 @@ class Round:
         folder: Path,
         say: Callable[[str], None],
         timeline: Timeline,
+        urls: Sequence[str] = (),
     ) -> None:
+        self._urls = urls  # of the application, in the place of the nodes' addresses
         self._timeline = timeline
         self._cluster = cluster
         self._folder = folder
@@ -127,7 +129,7 @@ class Round:
         self._context.is_alone, counts = alone, self.result.counts
         log, addresses = (
             self._folder / f"shop-{self.result.number}.log",
-            self._cluster.text_addresses(),
+            self._urls or self._cluster.text_addresses(),
         )
         async with self._application.running(log, self._load.prefix, addresses, self.result.broken):
             await self._inject_and_heal(planned, round_s)

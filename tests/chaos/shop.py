@@ -1,8 +1,9 @@
 """The application of a chaos run: jobs, a workflow and a stream, with default timeouts and leases.
 
-usage: python -m tests.chaos.shop PATH HOST:PORT...
+usage: python -m tests.chaos.shop PATH HOST:PORT...|URL...
 
-For each address, it runs an ``App`` and a worker whose URL begins with that one. It prints a JSON line for each call
+For each address, it runs an ``App`` and a worker whose URL begins with that one. A URL is used alone.
+It prints a JSON line for each call
 and each run of a function, which ``application`` checks. When its input ends, it completes its calls and exits.
 """
 
@@ -94,7 +95,8 @@ def main(prefix: str, *addresses: str) -> None:
     is_over, callers = threading.Event(), []
     for first in range(len(addresses)):
         path = f"{prefix}{first}"
-        shop = Shop(path, "raftq://" + ",".join(addresses[first:] + addresses[:first]))
+        rotated = addresses[first:] + addresses[:first]
+        shop = Shop(path, rotated[0] if "://" in rotated[0] else "raftq://" + ",".join(rotated))
         for call in (shop.job, shop.workflow, shop.stream):
             callers.append(threading.Thread(target=repeat, args=(call, path, is_over)))
             callers[-1].start()
