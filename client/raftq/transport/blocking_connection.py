@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from raftq.errors import ConnectionLost
 from raftq.transport.event_loop import monotonic
+from raftq.transport.text_errors import is_outage
 from raftq.wire.text import FramingError, Reply, ReplyParser, request, request_with_body
 
 # The most blocking connections to one node. It is small, because they stay open and a node serves only 4,096.
@@ -134,7 +135,10 @@ class _BlockingConnection:
     def request(self, verb: str, body: bytes, deadline: float) -> Reply:
         """Send a call, and wait for the reply until ``deadline``, by the monotonic clock."""
         self._rid += 1
-        return self._exchange(request_with_body(self._rid, "call", verb, body), deadline)
+        reply = self._exchange(request_with_body(self._rid, "call", verb, body), deadline)
+        if is_outage(reply):
+            self.close()
+        return reply
 
     def close(self) -> None:
         self.is_open = False

@@ -85,7 +85,10 @@ class ClusterIds:
             )
 
     async def find_leader(self, current: int) -> int:
-        """Return the index of the node that leads according to both itself and the ``current`` one, or else ``current``."""
+        """Return the index of the node that leads according to both itself and the ``current`` one.
+
+        Return ``current`` if there is none, or if its connections are needed for clients that have no choice.
+        """
         self._schedule_search(SEARCH_S)
         view = await self._ask(current)
         if view is None or view.leader in ("", view.node):
@@ -97,7 +100,7 @@ class ClusterIds:
                 and other.cluster_id == view.cluster_id
                 and other.node == other.leader == view.leader
             ):
-                return index
+                return current if other.is_crowded else index
         return current
 
     async def _ask(self, index: int) -> ClusterReply | None:

@@ -8,6 +8,8 @@ If nothing arrives for ``QUIET_S``, it pings the node, and if nothing arrives fo
 connection. A call with a shorter timeout would be over before that, and the next call would use the dead connection
 again. So the sweep also aborts the connection if a call times out and nothing has arrived since it was sent.
 
+If the node cannot serve, its connection is *retired*: new calls use a new one, and it closes when its calls have ended.
+
 :mod:`raftq.wire.text` has the format. Retries and other nodes are left to :mod:`raftq.transport.failover`.
 """
 
@@ -31,7 +33,7 @@ from raftq.transport.connect_errors import connect_error_text
 from raftq.transport.credentials import Credentials, secret_of
 from raftq.transport.event_loop import enter_loop, monotonic, running_loop
 from raftq.transport.failure_detector import PONG_S, QUIET_S, FailureDetector
-from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
+from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, is_outage, reply_error
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.upload_progress import UploadProgress
 from raftq.transport.urls import Address
@@ -87,6 +89,7 @@ class TextChannel:
         self._quiet_s = quiet_s
         self._pong_s = pong_s
         self._connection: _Connection | None = None
+        self._retired: list[_Connection] = []
         self._connecting: asyncio.Task[_Connection] | None = None
         self._is_closed = False
 
@@ -124,6 +127,10 @@ class TextChannel:
         if error.code == UNAUTHENTICATED:
             # Reconnecting reads the token again, which may have been renewed.
             connection.abort_if_open("the node no longer accepts the token")
+        elif is_outage(reply) and connection is self._connection:
+            self._connection = None
+            self._retired = [connection, *(it for it in self._retired if not it.is_closed)]
+            connection.retire()
         raise error
 
     def disconnect_if_idle(self) -> None:
@@ -137,14 +144,15 @@ class TextChannel:
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait({self._connecting})
-        if self._connection is not None:
-            await self._connection.close()
+        for connection in filter(None, (self._connection, *self._retired)):
+            await connection.close()
 
     def _send_from_caller(self, verb: str, body: bytes, timeout_s: float) -> bytes | None:
         """Try a call in this thread. Return None if it was not applied, so that the client's loop has to try it."""
-        if self._connection is None or self._connection.blocking is None:
+        connection = self._connection  # the client's loop can replace it at any time
+        if connection is None or connection.blocking is None:
             return None
-        reply = self._connection.blocking.request(verb, body, timeout_s)
+        reply = connection.blocking.request(verb, body, timeout_s)
         if reply is None:
             return None
         if reply.word == "ok":
@@ -283,6 +291,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._upload: UploadProgress  # set by connection_made
 
         # The end of the connection.
+        self._is_retired = False
         self._ended = self._loop.create_future()
         self._close_reason = "the connection ended"
         self._has_replied = False  # until then, the server may not be a node's text port at all
@@ -304,6 +313,13 @@ class _Connection(asyncio.BufferedProtocol):
     def abort_if_idle(self) -> None:
         if not self._pending:
             self.abort_if_open(_IDLE)
+
+    def retire(self) -> None:
+        """Close the connection as soon as no call is in flight."""
+        self._is_retired = True
+        if self.blocking is not None:
+            self.blocking.close()
+        self.abort_if_idle()
 
     def _enqueue(self, data: bytes, timeout_s: float) -> asyncio.Future[Reply]:
         """Queue a request for the next write. ``data`` must have been built with the next request id."""
@@ -350,7 +366,8 @@ class _Connection(asyncio.BufferedProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse the received bytes, and resolve the future of each call whose reply is complete."""
-        self._last_heard_at = self._loop.time()
+        self._last_heard_at = now = self._loop.time()
+        self._detector.note_answer(now - (self._pinged_at or now))
         self._pinged_at, self._was_blocked = 0.0, False
         if len(self._first_bytes) < _MAX_FIRST_BYTES:
             self._first_bytes += data[:_MAX_FIRST_BYTES]
@@ -373,6 +390,8 @@ class _Connection(asyncio.BufferedProtocol):
                 self._close_reason = reply.text
                 if reply.text.startswith(_BAD_REQUEST_PREFIX):  # it could not parse a request
                     self._abort(reply.text, self._unreadable_error(reply.text))
+        if self._is_retired:
+            self.abort_if_idle()
 
     def pause_writing(self) -> None:
         """Make new calls wait, because the write buffer is full."""
@@ -468,6 +487,8 @@ class _Connection(asyncio.BufferedProtocol):
             soonest = min(expires_at for _, _, expires_at in self._pending.values())
             soonest = min(soonest, self._check_liveness(now, soonest))
             self._schedule_sweep(max(soonest, now + MIN_SWEEP_S))
+        elif self._is_retired:
+            self.abort_if_idle()
 
     def _check_liveness(self, now: float, deadline: float) -> float:
         """Ping a quiet node, or give up on it if the ping is overdue. Return the time of the next check."""

@@ -3,6 +3,7 @@
 from typing import Final
 
 from raftq.errors import (
+    OutcomeUnknown,
     Overloaded,
     PermissionDenied,
     ProtocolError,
@@ -17,6 +18,11 @@ from raftq.wire.formats import MalformedError, decode, sniff
 from raftq.wire.text import Reply
 
 UNAUTHENTICATED: Final = "unauthenticated"
+
+
+def is_outage(reply: Reply) -> bool:
+    """Return whether the node may be unable to serve. Behind a load balancer, only a new connection reaches another."""
+    return reply.word == "fail" and reply.text in {Unavailable.code, OutcomeUnknown.code}
 
 
 def auth_error(reply: Reply, address: str) -> RaftqError:

@@ -56,7 +56,10 @@ class Member(Reply):
 
 
 class ClusterReply(Reply):
-    """The cluster: ``leader`` is empty while none is known."""
+    """The cluster: ``leader`` is empty while none is known.
+
+    With ``is_crowded``, the responding node uses over half of its connections, so do not prefer it to another node.
+    """
 
     cluster_id: str
     node: str
@@ -73,6 +76,7 @@ class ClusterReply(Reply):
     # Problems of the responding node that an operator should fix soon.
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # less urgent than warnings
+    is_crowded: bool = False
 
 
 class AddMemberRequest(Document):

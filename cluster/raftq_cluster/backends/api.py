@@ -213,6 +213,9 @@ class Status:
         str, ...
     ] = ()  # ids of the tasks whose values or logs this node cannot read
     repaired_values: int = 0  # damaged values that this node has replaced since it started
+    is_crowded: bool = (
+        False  # over half of a port's connections are in use; set by ``Service.cluster``
+    )
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
     capacity: Capacity = Capacity()  # noqa: RUF009 - an immutable tuple; set by ``Service.cluster``

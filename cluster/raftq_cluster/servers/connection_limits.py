@@ -4,11 +4,15 @@ If the node has a tokens file, a connection is unauthenticated until its client 
 counts against the quota of that token, its tenant. When the limit is reached, an unauthenticated connection is closed
 to free a slot, so that clients without a token cannot lock others out.
 
-A periodic sweep checks the deadlines of all connections, so that no connection needs a timer of its own.
+A periodic sweep checks the deadlines of all connections, so that no connection needs a timer of its own. While the
+node cannot serve, it also turns clients away, because a load balancer keeps established connections.
 """
 
 import asyncio
-from collections.abc import Hashable
+import logging
+import math
+import time
+from collections.abc import Callable, Hashable
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq_cluster import platforms
@@ -20,11 +24,14 @@ from raftq_cluster.service.service import STOPPING
 MAX_UNAUTHENTICATED: Final = 256
 # How many refused connections can stay open to receive an error. Further ones are closed without an error.
 MAX_REFUSED: Final = 64
+WARNING_S: Final = 60.0  # how long a refused connection is reported
 
 # With these TCP keep-alive settings, the kernel detects a dead peer after about two minutes.
 KEEPALIVE_IDLE_S: Final = 60
 KEEPALIVE_INTERVAL_S: Final = 15
 KEEPALIVE_PROBES: Final = 4
+
+_log: Final = logging.getLogger(__name__)
 
 
 class Timeouts(Protocol):
@@ -54,6 +61,10 @@ class LimitedConnection(Hashable, Protocol):
         """Close the connection once all its requests are answered."""
         ...
 
+    def turn_away(self) -> None:
+        """Make the client reconnect if that may help it, because this node cannot serve. Answer its requests first."""
+        ...
+
     def abort(self) -> None:
         """Close the connection immediately."""
         ...
@@ -71,6 +82,8 @@ class ConnectionLimits(Generic[T]):
     def __init__(self, max_connections: int, timeouts: T, *, requires_token: bool = False) -> None:
         self.timeouts = timeouts
         self.is_draining = False
+        self.has_outage: Callable[[], bool] = bool  # set by the server
+        self._warns_until_s = -math.inf
         self.all_closed = asyncio.Event()  # set while no connection is open
         self.all_closed.set()
         self.initial_tenant: Final = None if requires_token else NO_TOKEN
@@ -90,6 +103,24 @@ class ConnectionLimits(Generic[T]):
         """Whether the connection that :meth:`admit` has just refused may stay open to receive its error."""
         return len(self._refused) <= MAX_REFUSED
 
+    def is_crowded(self) -> bool:
+        """Return whether more than half of the limit is in use."""
+        return 2 * self.served > self._slots.total
+
+    def warnings(self) -> list[str]:
+        """Return a warning if the limit has recently refused a connection."""
+        if time.monotonic() >= self._warns_until_s:
+            return []
+        return [
+            f"connections were refused in the last minute: --max-connections is {self._slots.total}"
+        ]
+
+    def _note_refusal(self) -> None:
+        is_new = not self.warnings()
+        self._warns_until_s = time.monotonic() + WARNING_S
+        if is_new:
+            _log.warning("%s", *self.warnings())
+
     def admit(
         self, connection: LimitedConnection, transport: asyncio.BaseTransport
     ) -> Refused | NotDone | None:
@@ -104,6 +135,8 @@ class ConnectionLimits(Generic[T]):
             self._served.add(connection)
         else:
             self._refused.add(connection)
+        if isinstance(refused, Refused):
+            self._note_refusal()
         return refused
 
     def assign_tenant(self, connection: LimitedConnection, tenant: str | None) -> Refused | None:
@@ -121,6 +154,8 @@ class ConnectionLimits(Generic[T]):
             self._release_slot(connection)
             connection.tenant = None
             self._add_unauthenticated(connection)
+        if refused is not None:
+            self._note_refusal()
         return refused
 
     def unregister(self, connection: LimitedConnection) -> None:
@@ -133,9 +168,11 @@ class ConnectionLimits(Generic[T]):
             self.all_closed.set()
 
     def sweep(self, now_s: float) -> None:
-        """Check the deadlines of every connection."""
+        """Check the deadlines of every connection. During an outage, turn clients away."""
         for connection in [*self._served, *self._refused]:
             connection.sweep(now_s)
+        for connection in [*self._served] if self.has_outage() else ():
+            connection.turn_away()
 
     def start_sweeps(self) -> None:
         """Run a sweep now, and then every ``sweep_s`` seconds."""

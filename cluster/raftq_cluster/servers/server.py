@@ -37,6 +37,9 @@ class Server:
     ) -> None:
         self._service = service
         self._limits = limits
+        limits.has_outage = lambda: bool(service.status().outage)
+        service.warning_sources.append(limits.warnings)
+        service.crowding_sources.append(limits.is_crowded)
         self._connect = connect
         self._address = address
         self._tls = TlsOptions(tls, tls_required_error) if tls else None

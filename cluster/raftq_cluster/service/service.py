@@ -150,6 +150,7 @@ class Service:
         self.quotas, self.storage, self.collector = state.quotas, state.storage, state.collector
         self.new_id: Callable[[], str] = state.new_id
         self.warning_sources = state.warning_sources
+        self.crowding_sources = state.crowding_sources
 
     @property
     def limits(self) -> Limits:
@@ -421,6 +422,7 @@ class Service:
             members=members,
             warnings=(*status.warnings, *warnings),
             notes=notes,
+            is_crowded=any(source() for source in self.crowding_sources),
             capacity=self._capacity(load, status.node),
         )
 

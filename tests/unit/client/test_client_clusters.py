@@ -206,7 +206,13 @@ async def test_failover_passes_silent_addresses_before_their_timeout(scheme, mon
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("view", "moves"), [({}, True), ({"leader": "n3"}, False), ({"cluster_id": "b"}, False)]
+    ("view", "moves"),
+    [
+        ({}, True),
+        ({"leader": "n3"}, False),
+        ({"cluster_id": "b"}, False),
+        ({"is_crowded": True}, False),
+    ],
 )
 async def test_failover_moves_only_to_leader_and_ends_claim_where_it_waits(
     monkeypatch, view, moves

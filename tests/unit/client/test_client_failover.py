@@ -426,3 +426,16 @@ def test_failure_detector_lengthens_timeouts_for_a_while_within_the_deadline(mon
     assert [detector.timeout_s(1.0, left_s) for left_s in (60, 8, 2)] == [8.0, 2.0, 1.0]
     now_s = 41.0
     assert detector.timeout_s(1.0, left_s=60) == 1.0
+
+
+def test_failure_detector_shortens_timeouts_once_a_node_has_answered_promptly(monkeypatch):
+    now_s, detector = 0.0, FailureDetector()
+    monkeypatch.setattr("raftq.transport.failure_detector.monotonic", lambda: now_s)
+    for _ in range(6):
+        detector.note_failure()
+    timeouts_s = []
+    for waited_s in (0.0, 0.9, 0.0, 0.0):  # the late answer starts the calm period again
+        now_s += 1.5
+        detector.note_answer(waited_s)
+        timeouts_s.append(detector.timeout_s(1.0, left_s=60))
+    assert timeouts_s == [8.0, 8.0, 8.0, 1.0]

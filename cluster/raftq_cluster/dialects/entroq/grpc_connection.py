@@ -243,6 +243,9 @@ class GrpcConnection(asyncio.Protocol):
             self._flush()
             self._transport.close()
 
+    def turn_away(self) -> None:
+        self.end()
+
     def abort(self) -> None:
         self._transport.abort()
 

@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
+from http import HTTPStatus
 from typing import Final, NamedTuple, cast
 
 from aiohttp import web
@@ -148,7 +149,9 @@ class Application:
             if isinstance(error, web.RequestPayloadError):
                 response.force_close()  # the start of the next request is unknown
         connection.request_ended()
-        if context.limits.is_draining:
+        # Behind a load balancer, only a new connection reaches another node.
+        is_failed = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        if context.limits.is_draining or (is_failed and context.service.status().outage):
             response.force_close()
         context.metrics.request(endpoint.label, response.status, time.perf_counter() - started_s)
         return response

@@ -58,6 +58,7 @@ class Connection(web.RequestHandler):
     __slots__ = (
         "_body",
         "_buffer_memory",
+        "_has_responded",
         "_http2",
         "_limits",
         "_now_s",
@@ -107,6 +108,7 @@ class Connection(web.RequestHandler):
         self._body: StreamReader | None = None
         # The size of the write buffer when ``sweep`` last extended the deadline; 0 if not since the last response.
         self._unsent_bytes = 0
+        self._has_responded = False
         self.state = IDLE
         self.deadline = _NEVER
 
@@ -212,7 +214,7 @@ class Connection(web.RequestHandler):
         """Set the deadline by which the peer must have read the response or sent another request."""
         if self.tenant is None:
             self._quotas.anonymous_budget.charge_request()
-        self.state = IDLE
+        self.state, self._has_responded = IDLE, True
         self._body = None
         self._unsent_bytes = 0
         self.body_memory.release()
@@ -226,6 +228,11 @@ class Connection(web.RequestHandler):
         elif self.state == RECEIVING:
             # The request will be refused. So the node waits only briefly for the rest of its headers.
             self.deadline = min(self.deadline, self._now_s() + self._limits.timeouts.linger_s)
+
+    def turn_away(self) -> None:
+        """Close the connection if it waits in its client's pool."""
+        if self.state == IDLE and self._has_responded:
+            self.force_close()
 
     def abort(self) -> None:
         if self.transport is not None:

@@ -210,6 +210,11 @@ class Connection(asyncio.Protocol):
             self._state = _State.ENDING
             self._proceed()
 
+    def turn_away(self) -> None:
+        """End the connection if its latest operation has failed. A client that only makes stale reads can stay."""
+        if self._session.has_failed:
+            self.end()
+
     def abort(self) -> None:
         """Close immediately, even if requests are in progress."""
         self._transport.abort()

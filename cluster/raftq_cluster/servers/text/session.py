@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from raftq_cluster.core.outcomes import Outcome, Refused
+from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
 from raftq_cluster.servers.admission import AdmissionControl
 from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.batch import Batch, Query, ReplySpec, Wait
@@ -56,6 +56,7 @@ class Session:
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
+        self.has_failed = False  # whether the node could not complete the latest operation
         # The client's permissions. ``_switch_token_session`` changes ``_service`` and ``_token_session`` together.
         self._authenticator = authenticator
         self._control = AdmissionControl(authenticator)
@@ -208,12 +209,14 @@ class Session:
     ) -> None:
         self.in_flight -= len(batch.operations)
         self.in_flight_bytes -= size_bytes
+        self.has_failed = type(outcomes[-1]) is NotDone
         self._deliver(batch.render(index, outcomes))
 
     def _on_wait_done(
         self, waiting: "_WaitingClaim", index: int, outcomes: Sequence[Outcome]
     ) -> None:
         self._waits.discard(waiting)
+        self.has_failed = type(outcomes[-1]) is NotDone
         render, rid, extra = waiting.reply_spec
         self._deliver([render(rid, extra, index, outcome)] for outcome in outcomes)
 

@@ -286,4 +286,5 @@ def cluster_document(status: Status) -> membership.ClusterReply:
         log_format=status.log_format,
         warnings=list(status.warnings),
         notes=list(status.notes),
+        is_crowded=status.is_crowded,
     )
