@@ -125,3 +125,13 @@ async def test_metrics_are_served_without_database(
         answer = await peer.ask("GET", "/metrics")
     assert answer.status == 200
     assert "raftq_ready 1.0" in samples_of(answer.body)
+
+
+@pytest.mark.asyncio
+async def test_metrics_omit_a_state_that_is_not_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving() as node, node.peer() as peer:
+        assert "raftq_tasks 0.0" in await scrape(peer)
+        status = replace(node.service.status(), is_restored=False)
+        monkeypatch.setattr(node.service, "status", lambda: status)
+        names = {line.partition(" ")[0] for line in await scrape(peer)}
+    assert names & {"raftq_tasks", "raftq_task_memory_bytes", "raftq_ready"} == {"raftq_ready"}
