@@ -64,6 +64,7 @@ _CLUSTER: Final[Json] = {
     "log_format": 1,
     "warnings": [],
     "notes": [],
+    "is_crowded": False,
     "members": [
         {
             "id": "n1",
