@@ -42,6 +42,7 @@ OF_ONE_SHARD = {
     "test_backup_ends_on_disconnect": _FILES,
     "test_internal_error_is_500_logged_once_without_details": _METRICS,
     "test_metrics_show_node_usage": _METRICS,
+    "test_metrics_omit_a_state_that_is_not_restored": _METRICS,
     "test_metrics_show_large_queue_among_many_small": _METRICS,
     "test_every_response_names_node_and_log_index": _INDEX,
     "test_call_supports_every_query": _INDEX,

@@ -109,6 +109,7 @@ class ServiceState:
             self.waiters.workers.warnings,
             partial(warnings_of, self.collector.failure),
         ]
+        self.crowding_sources: Final[list[Callable[[], bool]]] = []  # one for each server
         self.temporary_folder: Path | None = None  # for large files; None means the system's
         self.is_stopping = False
         self.next_full_log_s = 0.0  # when "new tasks are refused" may be logged again

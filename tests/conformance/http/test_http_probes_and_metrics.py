@@ -23,13 +23,13 @@ async def test_probes_report_serving_node_live_and_ready() -> None:
 async def test_probes_report_non_serving_node_live_but_not_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with serving() as node, node.peer() as peer:
+    async with serving() as node, node.peer() as peer, node.peer() as other:
         status = replace(node.service.status(), outage="no leader")
         monkeypatch.setattr(node.service, "status", lambda: status)
         live = await peer.ask("GET", "/livez")
-        ready = await peer.ask("GET", "/readyz")
         formed = await peer.ask("GET", "/readyz?noleader")
-        switched_off = await peer.ask("GET", "/readyz?noleader=false")
+        ready = await peer.ask("GET", "/readyz")  # a failure in an outage closes the connection
+        switched_off = await other.ask("GET", "/readyz?noleader=false")
     assert switched_off.status == 503
     assert (live.status, formed.status) == (200, 200)
     assert (ready.status, ready.code) == (503, "unavailable")

@@ -70,5 +70,5 @@ def seeds() -> Iterator[bytes]:
         yield bytes((2,)) + written(identity)
         head, _, _ = written(identity).partition(b"crc32")
         yield bytes((3,)) + head
-    yield b"\3format = 2\ncluster_id = 'c'\nnode_id = 'n'\n"
+    yield b"\3format = 3\ncluster_id = 'c'\nnode_id = 'n'\n"
     yield b"\2format = 9\n"
