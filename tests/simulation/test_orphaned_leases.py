@@ -30,8 +30,11 @@ class WaitingClaim(Run):
         self.node, self.outcomes = self.follower(), list[Outcome]()
         header = op.RequestHeader(key, b"claim") if key else ()
         self.claim = op.Claim(op.CLAIM, header, "worker", ("/q",), 60_000, 1, serial=False)
-        self.node.process.deliver(lambda: self.node.service.claim(self.claim, 1_000, self._note))
+        self.node.process.deliver(self._begin)
         self.wait(0.3)
+
+    def _begin(self) -> None:
+        self.node.service.claim(self.claim, 1_000, self._note)
 
     def _note(self, _index: int, outcomes: Sequence[Outcome]) -> None:
         self.outcomes += outcomes
