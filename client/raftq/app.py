@@ -40,7 +40,7 @@ from raftq.jobs.migration_hints import (
     check_options,
 )
 from raftq.jobs.resources import AsyncResource, Resource
-from raftq.jobs.serialization.arguments import decode_custom, encode_custom
+from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.names import MAX_JOB_QUEUE_BYTES, SCHEDULES_SUFFIX, queues_of, role_of

@@ -53,8 +53,13 @@ async def subscription(
 
 
 def subscription_of(customer: str) -> raftq.WorkflowHandle[None]:
-    """The first signal or update starts the workflow."""
+    """The first update starts the workflow."""
     return subscription.options(key=customer).with_start(customer)
+
+
+def cancel_subscription(customer: str) -> bool:
+    """Return False if there is none. With ``with_start``, this signal would start a new one, which charges first."""
+    return subscription.job(customer).send(unsubscribe)
 
 
 def test_subscription_applies_a_retried_update_once():
@@ -63,7 +68,9 @@ def test_subscription_applies_a_retried_update_once():
         assert acme.update(add_seats, 4, id="click-1") == 4950
         jobs.advance("31d")
         assert acme.update(add_seats, 4, id="click-1") == 4950
-        acme.send(unsubscribe)
+        assert cancel_subscription("acme")
+        jobs.advance("2d")
+        assert not cancel_subscription("acme")
         jobs.advance("90d")
         assert list(charges.values()) == [("acme", 990), ("acme", 4950)]
 

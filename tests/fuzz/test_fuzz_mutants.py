@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raftq.client import async_client
-from raftq.jobs.serialization import stored_errors, zones
+from raftq.jobs.serialization import meta, stored_errors
 from raftq.model import values
 from raftq.transport import failover, http
 from raftq.wire import export_file, formats
@@ -111,7 +111,7 @@ MUTANTS: Final[dict[str, tuple[Any, str, Any]]] = {
     ),
     "client_text": (async_client, "_reply_matches", lambda modified, request: True),
     "client_http": (http, "_INDEX", re.compile("[0-9]+")),
-    "job_values": (zones, "compared_field_names", lambda cls: tuple(vars(cls))),
+    "job_values": (meta, "compared_field_names", lambda cls: tuple(vars(cls))),
 }
 OTHERS: Final[list[tuple[str, Any, str, Any]]] = [
     (

@@ -12,9 +12,9 @@ from tests.soak.application import FIRST_DUE, Shop
 _job = ScheduleTask.job
 
 
-def _job_with_first_due(schedule: ScheduleTask, now_ms: int) -> Insert | None:
+def _job_with_first_due(schedule: ScheduleTask, now_ms: int, id_: str) -> Insert | None:
     """A job does not say which ticks it catches up on. Without that, the check could not tell them from lost ones."""
-    insert = _job(schedule, now_ms)
+    insert = _job(schedule, now_ms, id_)
     if insert is None:
         return None
     header = job_state.header_of_value(insert.value) | {FIRST_DUE: schedule.due}

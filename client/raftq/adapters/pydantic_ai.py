@@ -13,7 +13,15 @@ from datetime import datetime
 from functools import wraps
 from typing import Any, Final, cast
 
-from pydantic_ai import AgentRunResult, ModelRetry, RunContext, RunUsage, durable_exec, messages
+from pydantic_ai import (
+    AgentRunResult,
+    ModelRetry,
+    RunContext,
+    RunUsage,
+    UnexpectedModelBehavior,
+    durable_exec,
+    messages,
+)
 from pydantic_ai._utils import disable_threads, override_now_utc, run_in_executor
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.durable_exec import JSON_CODEC
@@ -138,6 +146,16 @@ def _prompt_of(context: RunContext[Any]) -> str:
     return " ".join(it if isinstance(it, str) else getattr(it, "identifier", "") for it in items)
 
 
+def _narrow_images(history: list[messages.ModelMessage]) -> None:
+    """Give pictures the class that they have once they were stored, so that a restart or a result can carry them."""
+    for part in [part for message in history for part in message.parts]:
+        if isinstance(part, messages.UserPromptPart) and not isinstance(part.content, str):
+            part.content = [
+                it.narrow_type(it) if type(it) is messages.BinaryContent else it
+                for it in part.content
+            ]
+
+
 def _is_rejection(event: object) -> bool:
     if isinstance(event, messages.OutputToolResultEvent):
         return event.part.outcome == "retried"
@@ -204,16 +222,31 @@ class RaftqDurability(durable_exec.BaseDurabilityCapability[Any]):
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
+        if getattr(self.agent, "_concurrency_limiter", None) is not None:
+            raise MisuseError(
+                "workflows cannot share an agent's max_concurrency, because only their own events wake them:"
+                " wrap its model in pydantic_ai.models.concurrency.ConcurrencyLimitedModel instead"
+            )
         for function in _callbacks_of(self.agent):
             if not hasattr(function, "_is_step"):
                 _warn_about_callback(name_of(function))
-        _agent_run.set(_AgentRun())  # this hook has a task of its own
+        _agent_run.set(run := _AgentRun())  # this hook has a task of its own
         machine = _body().machine
         telemetry = durable_exec.replay_scope(
             is_replaying=lambda: machine.is_replaying or machine.loop.is_closed()
         )
         with override_now_utc(_body().flow.now), disable_threads(), telemetry:
-            return await super().wrap_run(ctx, handler=handler)
+            try:
+                return await super().wrap_run(ctx, handler=handler)
+            except UnexpectedModelBehavior as error:
+                if run.last_request is not None:  # a repair must not reuse that response
+                    machine.blame(run.last_request, error)
+                raise
+
+    async def before_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
+        if self.in_durable_context:
+            _narrow_images(ctx.messages)
+        return await super().before_model_request(ctx, request_context)
 
     async def after_output_process(
         self, ctx: RunContext[Any], *, output_context: Any, output: Any

@@ -21,7 +21,7 @@ from raftq.jobs.definition import app_state, spec_of
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
-from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.json_types import decode_custom
 from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq.workflows import CodeChanged, Workflow

@@ -94,6 +94,7 @@ from raftq.wire.events import (
     TaskEventsRequest,
 )
 from raftq.wire.formats import encode
+from raftq.wire.job_header import ValueMeta
 from raftq.wire.journal.signals import UNAWAITED
 from raftq.wire.membership import ClusterReply
 from raftq.wire.names import dead_letter_queue, role_of
@@ -756,12 +757,14 @@ class AsyncClient:
         by: str = "",
         wait: Duration = 0,
         start: WorkflowStart | None = None,
+        meta: ValueMeta | None = None,
     ) -> DeliveryReply:
         """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
 
         Of a token's signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
         act. With ``wait``, at most 4 minutes, the reply's ``state`` says whether the workflow has consumed the signal,
         or how it has answered an update. With ``start``, the same transaction starts it unless the key is in use.
+        ``meta`` has the time zones and unset fields of the value, which :meth:`WorkflowHandle.send` finds for you.
 
         Raises:
             NotFound: there is no such workflow.
@@ -774,6 +777,7 @@ class AsyncClient:
             value=encode_payload(value),
             signal_id=signal_id,
             start=start or UNSET,
+            meta=dict(meta or {}),
             by=by,
             claimant=self.claimant,
             idempotency_key=("" if duration_ms(wait) else UNAWAITED) + self._calls.new_key(),

@@ -35,11 +35,10 @@ from raftq.app import App
 from raftq.django import enqueuing
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import JobFunction, current_job
-from raftq.jobs.batch import current_batch
-from raftq.jobs.definition import RunningJob, active_run, inline_runner, spec_of
+from raftq.jobs.definition import RunningJob, active_run, current_batch, inline_runner, spec_of
 from raftq.jobs.functions import enqueue_prepared, prepare
 from raftq.jobs.handles import ref_of
-from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.json_types import decode_custom
 from raftq.wire.job_header import read_header
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.worker.completions import Kind

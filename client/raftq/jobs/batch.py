@@ -11,14 +11,14 @@ depends on that job, it refuses the request (:func:`raftq.jobs.enqueue.inserts_o
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar, Token
+from contextvars import Token
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
-from raftq.jobs.definition import JobApp, inline_runner
+from raftq.jobs.definition import CollectingBatch, JobApp, current_batch, inline_runner
 from raftq.jobs.enqueue import PendingJobs, PreparedJob
 from raftq.jobs.handles import Job, ref_of
 from raftq.model.tasks import Insert
@@ -29,7 +29,7 @@ MAX_JOBS: Final = 1_000  # per request
 class OpenBatch:
     """The jobs that a ``with`` block has collected so far. ``outer`` is the batch whose block contains this one."""
 
-    def __init__(self, app: JobApp, outer: "OpenBatch | None") -> None:
+    def __init__(self, app: JobApp, outer: CollectingBatch | None) -> None:
         self._app = app
         self._outer = outer
         self._pending: PendingJobs | None = PendingJobs()  # None after the block
@@ -40,11 +40,7 @@ class OpenBatch:
 
         That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
         """
-        app = job.function.app
-        if (
-            app is not self._app
-            and bridge_of(app.client).destination != bridge_of(self._app.client).destination
-        ):
+        if not self._is_for(job.function.app):
             return self._outer is not None and self._outer.add(job, insert)
         with self._lock:
             if self._pending is None:
@@ -52,6 +48,20 @@ class OpenBatch:
             self._pending.add(job, insert)
             ref_of(job).is_in_batch = True
             return True
+
+    def has(self, app: JobApp, queue: str, key: str = "") -> bool:
+        """Return whether this batch or an outer one is open for an app, and has a job with ``key`` if that is given."""
+        with self._lock:
+            pending = self._pending if self._is_for(app) else None
+            if pending is not None and (not key or pending.has_key(queue, key)):
+                return True
+        return self._outer is not None and self._outer.has(app, queue, key)
+
+    def _is_for(self, app: JobApp) -> bool:
+        return (
+            app is self._app
+            or bridge_of(app.client).destination == bridge_of(self._app.client).destination
+        )
 
     def close(self) -> list[PreparedJob]:
         """Take no more jobs, and return the collected ones."""
@@ -69,7 +79,7 @@ class Batch:
 
     def __init__(self, app: JobApp) -> None:
         self._app = app
-        self._token: Token[OpenBatch | None] | None = None
+        self._token: Token[CollectingBatch | None] | None = None
 
     def __enter__(self) -> None:
         self._open = OpenBatch(self._app, current_batch.get())
@@ -103,10 +113,6 @@ class Batch:
             for ref in (ref_of(job), *ref_of(job).repeats):
                 ref.is_in_batch = False
         return prepared
-
-
-current_batch: Final = ContextVar[OpenBatch | None]("raftq_batch", default=None)
-"""The batch of the innermost open ``with`` block."""
 
 
 class PartialEnqueueError(RaftqError):

@@ -14,7 +14,7 @@ from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.progress import read_only
 from raftq.jobs.run_state import RunState
-from raftq.jobs.serialization.arguments import encode
+from raftq.jobs.serialization.json_types import encode
 from raftq.model.tasks import Modification, Task
 from raftq.wire.job_header import read_header
 

@@ -6,7 +6,8 @@ the upper ones without importing them: ``JobFunction`` implements :class:`JobDef
 """
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from asyncio import AbstractEventLoop
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -41,7 +42,8 @@ class InMemory:
 
     client: Client
     max_wait_s: float  # caps the timeout of ``Job.result``, so that a test fails fast
-    run_ready: Callable[[], None]  # runs the jobs that are due, unless a worker is running
+    # Runs the jobs that are due, unless a worker is running. It takes the loop of an ``async`` caller.
+    run_ready: Callable[[AbstractEventLoop | None], Awaitable[None]]
     inline_runner: InlineRunner | None = None
 
 
@@ -178,6 +180,18 @@ class ActiveRun(Protocol):
     def current_job(self) -> Any: ...
 
 
+class CollectingBatch(Protocol):
+    """An open ``with app.batch()`` block."""
+
+    def add(self, job: Any, insert: Insert) -> bool: ...
+
+    def has(self, app: JobApp, queue: str, key: str = "") -> bool: ...
+
+
+current_batch: Final = ContextVar[CollectingBatch | None]("raftq_batch", default=None)
+"""The batch of the innermost open ``with`` block."""
+awaiting_loop: Final = ContextVar[AbstractEventLoop | None]("raftq_awaiting_loop", default=None)
+"""Within an ``async`` method of a handle, the loop of its caller."""
 active_run: Final = ContextVar[ActiveRun | None]("raftq_active_run", default=None)
 
 

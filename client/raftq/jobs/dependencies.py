@@ -12,7 +12,7 @@ from raftq.jobs import job_state
 from raftq.jobs.definition import JobApp, JobDefinition, kept_for_ms, spec_of
 from raftq.jobs.handles import KEEP_HINT, Job, ref_of
 from raftq.jobs.job_state import JOB
-from raftq.jobs.serialization.arguments import read_result
+from raftq.jobs.serialization.codec import Memo, packed, unpack
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
 from raftq.wire.job_header import InvalidHeader, decode_header, read_header
@@ -58,7 +58,9 @@ def reference(job: Job[Any]) -> dict[str, str]:
     return {JOB: ref_of(job).id, QUEUE: job.function.queue}
 
 
-def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Headers) -> Job[Any]:
+def referred_job(
+    function: JobDefinition, document: Any, type_: Any, ended: Headers, memo: Memo | None = None
+) -> Job[Any]:
     """Decode a job that is an argument of ``function``, with its result from ``ended``."""
     queue = document.get(QUEUE, function.queue) if isinstance(document, dict) else None
     if not isinstance(queue, str) or document.get(JOB) not in ended:
@@ -69,7 +71,7 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
         owner is not None and spec_of(owner).config.is_external
     ):  # no deploy would repair its wrong result
         try:
-            spec_of(owner).arguments.decode_result(header.result, header.result_zones)
+            spec_of(owner).arguments.decode_result(header.result, header.result_meta, memo)
         except TypeError as error:
             raise Reject(f"the job {document[JOB]} has a wrong {error}; requeue it first") from None
     if owner is None:  # the job belongs to another app
@@ -79,7 +81,7 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
         function_class: Any = type(function)
         owner = function_class(function.app, function.function, queue, config)
     (result_type,) = get_args(type_) or (Any,)
-    outcome = read_result(header.result, result_type, header.result_zones)
+    outcome = unpack(packed(header.result, header.result_meta), result_type, "result", memo=memo)
     return EndedJob(owner, document[JOB], outcome)
 
 

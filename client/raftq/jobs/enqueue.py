@@ -30,6 +30,10 @@ class PendingJobs:
         """Return the jobs in the order of their inserts."""
         return list(self._by_id.values())
 
+    def has_key(self, queue: str, key: str) -> bool:
+        """Return whether one of the jobs has this key."""
+        return (queue, key) in self._by_key
+
     def add(self, job: Job[Any], insert: Insert) -> None:
         """Add a job. Those with one key share an id: the first call counts, or else the last with ``rerun``.
 

@@ -23,11 +23,10 @@ from typing import (
     TypeVar,
 )
 
-from raftq.client.calls import refuse_workflow_body
+from raftq.client.calls import in_workflow_body, refuse_workflow_body
 from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
-from raftq.jobs.batch import current_batch
 from raftq.jobs.config import JobConfig, refuse_options
 from raftq.jobs.definition import (
     CallOptions,
@@ -35,6 +34,7 @@ from raftq.jobs.definition import (
     JobSpec,
     active_run,
     app_state,
+    current_batch,
     inline_runner,
     kept_for_ms,
     options_of,
@@ -51,7 +51,8 @@ from raftq.jobs.migration_hints import (
     MigrationHints,
     reject_unknown_options,
 )
-from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode_custom
+from raftq.jobs.serialization.arguments import Arguments
+from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.model.tasks import Insert
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
@@ -384,7 +385,9 @@ def _encode_arguments(
         hinted.add(argument[JOB])
         return parents[argument[JOB]]
 
-    value = spec_of(function).arguments.encode(args, kwargs, encode_hook, decode_hook)
+    value = spec_of(function).arguments.encode(
+        args, kwargs, encode_hook, decode_hook, is_replayed=in_workflow_body.get()
+    )
     if unhinted := parents.keys() - hinted:
         raise TypeError(
             f"{parents[min(unhinted)]} is an argument of {function.name}, whose type hints do not mention a job: write"

@@ -42,13 +42,15 @@ from raftq.jobs.definition import (
     JobDefinition,
     active_run,
     app_state,
+    awaiting_loop,
+    current_batch,
     inline_runner,
     spec_of,
 )
 from raftq.jobs.held_jobs import RETRY_PAUSE_S, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
-from raftq.jobs.streams import StreamReader
+from raftq.jobs.streams import StreamReader, first_cursor_of
 from raftq.model.streams import StreamEvent
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
@@ -121,9 +123,13 @@ def awaitable_method(
     @wraps(method)
     async def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        result = await bridge_of(app.client).arun(
-            lambda client: method(self, client, *args, **kwargs)
-        )
+        loop = asyncio.get_running_loop()
+
+        async def run(client: AsyncClient) -> T:
+            awaiting_loop.set(loop)  # in the context of this call's own task
+            return await method(self, client, *args, **kwargs)
+
+        result = await bridge_of(app.client).arun(run)
         if runner := inline_runner(app):
             await runner.arun_ready()
         return result
@@ -168,6 +174,18 @@ class JobRef:
         """Record the id from a response."""
         self.id, self.has_id = id_, True
 
+    def check_is_sent(self) -> None:
+        """Raise MisuseError if a request would overtake the batch with this job, or start it outside of a batch."""
+        batch, key = current_batch.get(), "" if self.start else self.key
+        is_affected = self.start is not None or self.is_by_key
+        if self.is_in_batch or (
+            is_affected and batch and batch.has(self.function.app, self.function.queue, key)
+        ):
+            raise MisuseError(
+                "a batch enqueues its jobs at the end of its block, unless that raises an exception:"
+                f" make this request about {self.function.name} after the block"
+            )
+
     def waits_for_key(self) -> bool:
         """Return whether one of the job's dependencies was given by key, and so has to be looked up."""
         return any(dependency.is_by_key for dependency in self.dependencies.values())
@@ -193,6 +211,7 @@ class JobRef:
         self, client: AsyncClient, request: CancelRequest | RequeueRequest
     ) -> ActionResult | None:
         """Send a request about this job. Return None if there is no such job, and raise ``InvalidRequest`` if it is refused."""
+        self.check_is_sent()
         request.queue = self.function.queue
         request.key, request.ids = (self.key, []) if self.is_by_key else ("", [self.id])
         try:
@@ -310,6 +329,7 @@ class Job(MigrationHints, Generic[R_co]):
         Raises:
             TypeError: the result does not match the function's return type hint.
         """
+        self._ref.check_is_sent()
         fields = job_state.with_result(spec_of(self.function).arguments, result)
 
         def finish(task: Task) -> Change | None:
@@ -342,7 +362,8 @@ class Job(MigrationHints, Generic[R_co]):
         """Yield the job's output as it is emitted, after the cursor ``after``. The last event is ``"end"``.
 
         It waits without a limit, and continues through outages without gaps or duplicates. A handle by key follows the
-        use of the key that it finds first. The output stays readable for at least five minutes after the end.
+        use of the key that it finds first. It accepts only cursors from a handle by key, which identify that use.
+        The output stays readable for at least five minutes after the end.
 
         Raises:
             JobNotFound: the job is no longer kept, or was deleted.
@@ -371,7 +392,25 @@ class Job(MigrationHints, Generic[R_co]):
         else:
             is_decided = task.queue != self.function.queue
             _check_may_wait(self, is_decided=is_decided)
-        return StreamReader(self._ref.id, after, app_state(self.function.app).in_memory)
+        return StreamReader(
+            self._ref.id,
+            after,
+            app_state(self.function.app).in_memory,
+            is_by_key=self._ref.is_by_key,
+        )
+
+    async def _stream_cursor(self, client: AsyncClient) -> int:
+        """Return the cursor behind the output so far. Get it before you send a signal, to stream only what follows.
+
+        Raises:
+            JobNotFound: the job is no longer kept, or was deleted.
+        """
+        id_ = (await self._fetch_task(client)).id
+        try:
+            end = (await client.logs(id_)).stream.end
+        except NotFound:
+            raise self._missing_error() from None
+        return end + (first_cursor_of(id_) if self._ref.is_by_key else 0)
 
     # The public methods.
     aresult = awaitable_method(_result)
@@ -384,6 +423,8 @@ class Job(MigrationHints, Generic[R_co]):
     finish = blocking_method(_finish)
     arequeue = awaitable_method(_requeue)
     requeue = blocking_method(_requeue)
+    astream_cursor = awaitable_method(_stream_cursor)
+    stream_cursor = blocking_method(_stream_cursor)
 
     async def _wait_until_done(self, client: AsyncClient, timeout_s: float) -> Task:
         """Return the job's task once the job has ended. Raise the errors of :meth:`result`."""
@@ -426,7 +467,7 @@ class Job(MigrationHints, Generic[R_co]):
         if isinstance(header, InvalidHeader):
             raise TypeError(f"the result of {self} cannot be read: {header.reason}")
         result: R_co = spec_of(self.function).arguments.decode_result(
-            header.result, header.result_zones
+            header.result, header.result_meta
         )
         return result
 
@@ -482,10 +523,12 @@ class Job(MigrationHints, Generic[R_co]):
         return task
 
     async def _fetch_current(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the current use of the key. A wait is for the use that was found last, and ends if that is deleted."""
+        """Read the current use of the key. A wait stays with the use that was found last, unless a rerun takes its place."""
         if wait_options.get("newer_than", -1) >= 0:
             with suppress(NotFound):
-                await client.task(self._ref.id, **wait_options)
+                known = await client.task(self._ref.id, **wait_options)
+                if known.reason_code != "replaced":
+                    return known
         task = await self._ref.look_up(client)
         if task is None:
             raise self._missing_error()

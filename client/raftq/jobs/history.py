@@ -9,7 +9,7 @@ from msgspec import UNSET, Raw, json
 from raftq.client.async_client import AsyncClient
 from raftq.errors import Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.definition import JobDefinition, spec_of
-from raftq.jobs.serialization.arguments import encode
+from raftq.jobs.serialization.json_types import encode
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_FIELD_BYTES
 from raftq.wire.queue_settings import Settings

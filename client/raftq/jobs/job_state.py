@@ -38,7 +38,7 @@ TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 # Header fields with the job's progress and outcome.
 PROGRESS: Final = "progress"
 RESULT: Final = "result"
-RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
+RESULT_META: Final = "result_meta"  # what JSON cannot express, such as the names of time meta
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
 INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch
@@ -109,8 +109,8 @@ def base_value(task: Task) -> dict[str, Any]:
 
 def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
     """Return the header fields that store a result. Raise TypeError if the result could not be decoded again."""
-    encoded, zones = arguments.encode_result(result)
-    return {RESULT: encoded} | ({RESULT_ZONES: zones} if zones else {})
+    encoded, meta = arguments.encode_result(result)
+    return {RESULT: encoded} | ({RESULT_META: meta} if meta else {})
 
 
 def move_to_done(task: Task, queue: str, keep_ms: int, /, **header: object) -> Change:

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import UNSET
 
 from raftq.errors import RaftqError
-from raftq.jobs.job_state import RESULT, RESULT_ZONES
+from raftq.jobs.job_state import RESULT, RESULT_META
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Task
 from raftq.model.values import encode_json, encode_payload
@@ -26,7 +26,7 @@ def of_success(task: Task, fields: Mapping[str, Any], began: int = 0) -> object:
     except RaftqError as error:
         return of_failure(task, error, began)
     return ChildResult(
-        encode_json(fields[RESULT]), fields.get(RESULT_ZONES), began=began or _claimed_at(task)
+        encode_json(fields[RESULT]), fields.get(RESULT_META), began=began or _claimed_at(task)
     )
 
 

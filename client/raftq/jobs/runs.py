@@ -25,7 +25,8 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.history import result_for_history
 from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
-from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.codec import InvalidValue
+from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import MAX_VALUE_BYTES, TOO_LARGE_ADVICE, encode_value
 from raftq.wire.job_header import InvalidHeader, read_header
@@ -98,7 +99,8 @@ class Run:
         """Return the positional and keyword arguments. ``parents`` has the headers, and so the results, of the parents.
 
         If the arguments do not match this worker's code, the job is marked as incompatible, and waits for another
-        worker (:mod:`raftq.jobs.incompatible`). If they match, that flag is cleared.
+        worker (:mod:`raftq.jobs.incompatible`). If they match, that flag is cleared. If a validator refuses one, the
+        job is rejected, because waiting would not help.
         """
         function = self._function
         try:
@@ -106,6 +108,8 @@ class Run:
             arguments = spec_of(function).arguments.decode(
                 self._task.value, partial(self._decode, parents)
             )
+        except InvalidValue as error:
+            raise Reject(f"an argument is invalid: {error}") from error
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error
         if self._header.incompatible_since is not None:  # ``base_value`` leaves this field out

@@ -1,6 +1,8 @@
 """Encode the chunks that jobs and steps emit, and read them. :mod:`raftq.worker.streams` writes them."""
 
 import asyncio
+from dataclasses import replace
+from hashlib import blake2b
 from math import inf
 from typing import Final
 
@@ -9,7 +11,7 @@ from msgspec import Raw
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, JobNotFound, NotFound, RaftqError, TooLarge
 from raftq.jobs.definition import InMemory
-from raftq.jobs.serialization.arguments import encode
+from raftq.jobs.serialization.json_types import encode
 from raftq.model.streams import StreamEvent
 from raftq.model.values import encode_payload
 from raftq.transport.backoff import Backoff
@@ -18,6 +20,9 @@ from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
 RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage
+_POSITIONS: Final = (
+    2**36
+)  # of one stream; with 16 bits above them, a cursor stays exact in JavaScript
 
 
 def encode_chunk(chunk: object) -> Raw:
@@ -30,12 +35,28 @@ def encode_chunk(chunk: object) -> Raw:
     return text
 
 
-class StreamReader:
-    """Reads the stream of a task from a cursor on. ``in_memory`` limits the wait, so that a test fails fast."""
+def first_cursor_of(id_: str) -> int:
+    """Return what a handle by key adds to the positions in a task's stream, so that a cursor fits no other use of the key."""
+    return (1 + int.from_bytes(blake2b(id_.encode(), digest_size=2).digest())) * _POSITIONS
 
-    def __init__(self, id_: str, after: int, in_memory: InMemory | None = None) -> None:
+
+class StreamReader:
+    """Reads the stream of a task from a cursor on. ``in_memory`` limits the wait, so that a test fails fast.
+
+    Raises:
+        InvalidRequest: the cursor is not known to be of this task.
+    """
+
+    def __init__(
+        self, id_: str, after: int, in_memory: InMemory | None = None, *, is_by_key: bool = False
+    ) -> None:
         self.is_over = False
-        self._id, self._after, self._in_memory = id_, after, in_memory
+        self._id, self._after, self._in_memory = id_, after % _POSITIONS, in_memory
+        self._first = first_cursor_of(id_) if is_by_key else 0
+        if after and after - self._after not in (self._first, first_cursor_of(id_)):
+            raise InvalidRequest(
+                f"the cursor {after} is of another job than {id_}, or of a handle by id: stream from the beginning"
+            )
 
     async def read(self, client: AsyncClient) -> list[StreamEvent]:
         """Wait for the next events, also through an outage.
@@ -55,7 +76,11 @@ class StreamReader:
                 f"the job {self._id!r} has not ended, and no job is running"
             ) from None
         self._after, self.is_over = events[-1].cursor, events[-1].type == "end"
-        return events
+        return (
+            [replace(it, cursor=self._first + it.cursor) for it in events]
+            if self._first
+            else events
+        )
 
     async def _request(self, client: AsyncClient, wait_s: float) -> list[StreamEvent]:
         tries = 0

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from msgspec.structs import replace
+
 from raftq.model.values import decode_json
 from raftq.wire import streams as wire
 from raftq.wire.task_logs import EndState
@@ -29,7 +31,7 @@ class StreamEvent:
 
     def sse(self) -> str:
         """Return the event as a node sends it to browsers: a server-sent event with the cursor as its id."""
-        return wire.server_sent_event(self._document)
+        return wire.server_sent_event(replace(self._document, cursor=self.cursor))
 
 
 def stream_event_of(document: wire.StreamEvent) -> StreamEvent:

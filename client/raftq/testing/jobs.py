@@ -1,8 +1,8 @@
 """Run the jobs of an app in a test, on a clock that the test controls."""
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import datetime
 from math import inf
@@ -55,7 +55,7 @@ class InMemoryApp:
         self._apps = list(dict.fromkeys([app, *others]))  # without duplicates
         self._jobs_timeout_s: float | None = JOBS_TIMEOUT_S
         self._exit_stack = ExitStack()
-        self._is_advancing_for_sender = threading.Lock()
+        self._is_advancing_for_sender = asyncio.Lock()  # used in the loop of the apps' client
         self._runner: asyncio.Runner
         self._in_memory: InMemory
 
@@ -66,7 +66,7 @@ class InMemoryApp:
             self._exit_stack.enter_context(self._attached(app))
         self._runner = asyncio.Runner()
         # Closing the runner also ends what jobs have left running in the event loop.
-        self._exit_stack.callback(self._runner.close)
+        self._exit_stack.callback(self._close_runner)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -94,11 +94,23 @@ class InMemoryApp:
             raise MisuseError("an event loop is running: await aadvance(…) instead of advance(…)")
         self._runner.run(self.aadvance(duration))
 
-    def _advance_if_idle(self) -> None:
-        if self._in_memory.max_wait_s == inf:  # such as for a sender within a job
-            return
-        with self._is_advancing_for_sender:
-            self.advance()
+    async def _advance_if_idle(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        """Run the jobs for a sender: in the loop that awaits it, or else in that of :meth:`advance`."""
+        if self._in_memory.max_wait_s == inf and not self._is_advancing_for_sender.locked():
+            return  # the test itself is advancing
+        # A worker that another sender has started may stop before it has seen this signal.
+        async with self._is_advancing_for_sender:
+            if loop is None:
+                await asyncio.to_thread(self.advance)
+            else:
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.aadvance(), loop))
+
+    def _close_runner(self) -> None:
+        if running_loop() is None:
+            self._runner.close()
+        else:  # one thread cannot run two loops
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(self._runner.close).result()
 
     async def aadvance(self, duration: Duration = 0) -> None:
         """Like :meth:`advance`, for tests that run in an event loop."""

@@ -5,7 +5,7 @@ new header copies the object as it is (:mod:`raftq.jobs.job_state`), which keeps
 releases.
 """
 
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
 import msgspec
 from msgspec import Struct
@@ -13,10 +13,21 @@ from msgspec import Struct
 from raftq.wire.documents import Id, TimeMs
 
 HEADER: Final = "#"
-ZONES: Final = "zones"
+META: Final = "meta"
+VALIDATED: Final = "validated"
 
-Zones = dict[str, list[list[str | int]]]
-"""Maps a time zone's name to the paths of its times. A path is an argument name, then fields, keys and indexes."""
+
+class ValueMeta(TypedDict, total=False):
+    """What JSON cannot express of a typed value. A path lists the fields, keys and indexes that lead to a part of it.
+
+    ``zones`` maps the name of a time zone to the paths of its times. ``unset`` maps names of fields, joined by commas,
+    to the paths of the pydantic models in which they are not set. ``validated`` says that a worker has validated the
+    value. It counts only in results and replies, which producers cannot write.
+    """
+
+    zones: dict[str, list[list[str | int]]]
+    unset: dict[str, list[list[str | int]]]
+    validated: bool
 
 
 class JobHeader(Struct, frozen=True, kw_only=True, gc=False):
@@ -24,7 +35,7 @@ class JobHeader(Struct, frozen=True, kw_only=True, gc=False):
 
     # Set when the job is enqueued.
     jobs: tuple[Id, ...] = ()
-    zones: Zones | None = None
+    meta: dict[str, ValueMeta] | None = None  # by argument
     # W3C Trace Context wants an invalid context ignored, so it must not fail the job.
     traceparent: object = None
     tracestate: object = None
@@ -32,7 +43,8 @@ class JobHeader(Struct, frozen=True, kw_only=True, gc=False):
     # Set by workers.
     progress: Any = None
     result: Any = None
-    result_zones: Zones | None = None
+    result_meta: ValueMeta | None = None
+    validated: tuple[str, ...] = ()  # the arguments that a workflow has passed on
     incompatible_since: TimeMs | None = None
     runs: tuple[tuple[TimeMs, str], ...] = ()
 

@@ -76,6 +76,8 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     counts. The default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
     For five minutes, a retry by ``key`` gets the first response, even if another workflow has the key by then.
 
+    ``meta`` has the time zones and unset fields in ``value``, and counts towards its size. Only Python needs it.
+
     ``by`` records the person for whom you act, beside the sender. With ``wait_ms``, the node responds when the workflow
     has consumed or dropped the signal, or has answered it if it is an update, and otherwise after that time. To wait
     longer, repeat the request with the same ``signal_id``.
@@ -86,6 +88,7 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
 
     name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]
     value: Any = None
+    meta: dict[str, Any] = field(default_factory=dict)
     signal_id: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     by: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     wait_ms: WaitMs = 0
@@ -101,7 +104,7 @@ class DeliveryReply(TopLevelReply, kw_only=True):
     ``wait_ms``, the response has the ``signal_id`` and a ``state``:
 
     - ``consumed``: the workflow has received the value, which is no update. Only this and ``replied`` are a success.
-    - ``replied``, ``rejected``: it has answered the update, with ``reply`` or with ``reason``.
+    - ``replied``, ``rejected``: it has answered the update, with ``reply`` and perhaps ``reply_meta``, or with ``reason``.
     - ``unanswered``: it has received the update, and may have acted on it, but you get no reply.
     - ``pending``: the time has passed. It has received the update, and can still answer.
     - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
@@ -119,6 +122,7 @@ class DeliveryReply(TopLevelReply, kw_only=True):
     state: DeliveryState | UnsetType = UNSET
     signal_id: str | UnsetType = UNSET
     reply: Any = UNSET
+    reply_meta: Any = UNSET
     started: bool | UnsetType = UNSET
 
 

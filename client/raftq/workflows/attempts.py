@@ -255,8 +255,9 @@ class Attempt:
             if self._step.check_arguments is not None:
                 self._step.check_arguments()
         try:
-            encoded, zones = self._step.codec.encode_result(result)
-            return wire.Done(command.number, to_raw(encoded), zones or None)
+            encoded, meta = self._step.codec.encode_result(result)
+            to_raw(meta)  # refuses what does not fit into an entry
+            return wire.Done(command.number, to_raw(encoded), meta or None)
         except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
             error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
             return self._failed(error)

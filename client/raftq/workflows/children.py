@@ -18,6 +18,7 @@ from raftq.jobs.enqueue import never_duplicate
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
+from raftq.wire.job_header import VALIDATED
 from raftq.wire.journal import entries as wire
 from raftq.wire.names import FAILURE_CODES, done_queue
 from raftq.wire.task_logs import LogRecord
@@ -41,6 +42,15 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
         value=job_state.with_header(call.insert.value, header),
         parent="" if command.kind == "enqueue" else parent.id,
     )
+
+
+def drop_validated(command: Command) -> bool:
+    """Let a child validate its arguments, as any producer's. Return whether it would not have done so."""
+    call: ChildCall = command.action
+    header = job_state.header_of_value(call.insert.value)
+    value = job_state.with_header(call.insert.value, job_state.without_fields(header, VALIDATED))
+    command.action = call._replace(insert=replace(call.insert, value=value))
+    return VALIDATED in header
 
 
 async def key_takeover(
@@ -78,16 +88,16 @@ def event_of(outcome: LogRecord, command: Command) -> wire.Event:
         return wire.Stopped(number)
     try:
         result = msgspec.json.decode(outcome.value or b"{}", type=wire.ChildResult)
-        to_raw(result.error or result.zones)
+        to_raw(result.error or result.meta)
         ran = (result.began, outcome.at - result.began) if 0 < result.began <= outcome.at else None
         if result.error is not None or has_failed:
             error = result.error or store_error(RuntimeError(outcome.text))
             return wire.Failed(number, error, result.can_resume, ran)
         if result.omitted:
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
-        done = wire.Done(number, to_raw(result.value), result.zones, ran)
+        done = wire.Done(number, to_raw(result.value), result.meta, ran)
         if spec_of(function).config.is_external or not result.began:
-            spec_of(function).arguments.decode_result(msgspec.json.decode(done.result), done.zones)
+            spec_of(function).arguments.decode_result(msgspec.json.decode(done.result), done.meta)
     except RaftqError as refusal:
         problem: Exception = refusal
     except (msgspec.MsgspecError, RecursionError) as reason:

@@ -20,7 +20,8 @@ from raftq.jobs.dependencies import is_job, referred_job
 from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handler import Middleware
 from raftq.jobs.handles import ref_of
-from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.codec import InvalidValue
+from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.history import WorkflowPage
 from raftq.model.tasks import Insert, Task
 from raftq.wire.journal import entries as wire
@@ -199,19 +200,29 @@ class WorkflowSpec(JobSpec):
             warn_about_nondeterminism(self._workflow.function)
 
     def body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
-        """Decode the arguments, and return a function that begins the body. Raises CodeChanged."""
+        """Decode the arguments, and return a function that begins the body. Raises CodeChanged or Reject."""
         parents = deepcopy(start.parents)  # the body may change them before the event is stored
 
         def decode(type_: Any, value: Any) -> Any:
             if is_job(type_):
-                return referred_job(self._as_job, value, type_, parents)
+                return referred_job(
+                    self._as_job,
+                    value,
+                    type_,
+                    parents,
+                    machine.decoded.memo(wire.START, f"{value!r} "),
+                )
             return decode_custom(type_, value)
 
         try:
-            args, kwargs = self.arguments.decode(msgspec.json.decode(start.arguments), decode)
+            args, kwargs = self.arguments.decode(
+                msgspec.json.decode(start.arguments), decode, machine.decoded.memo(wire.START)
+            )
         except (TypeError, Reject) as error:
             if isinstance(error, Reject) and not machine.is_replaying:
                 raise
+            if isinstance(error, InvalidValue) and not machine.is_replaying:
+                raise Reject(f"an argument is invalid: {error}") from error
             raise CodeChanged(str(error)) from None
 
         async def begin() -> dict[str, Any]:
@@ -250,6 +261,8 @@ class WorkflowSpec(JobSpec):
             if not machine.has_started() and job_state.JOBS not in job_state.header_of(task):
                 self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
             return [command.resumes for command in machine.pending if command.resumes]
+        except Reject:  # a validator refuses its arguments, for which no release is to blame
+            return []
         finally:
             machine.close()
 

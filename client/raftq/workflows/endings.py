@@ -13,7 +13,7 @@ from raftq.model.tasks import MAX_ATTEMPT, Change, Modification, Task, next_atte
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import DAY_MS
-from raftq.wire.job_header import ZONES
+from raftq.wire.job_header import META, VALIDATED
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.forks import (
@@ -198,7 +198,7 @@ class Endings:
 
     def _restart(self, machine: WorkflowMachine, value: dict[str, Any], now_ms: int) -> Completion:
         """The progress stays until the next claim, because the sender of the last update may be about to read it."""
-        of_old_run = (ZONES, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
+        of_old_run = (META, VALIDATED, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(job_state.header_of(self._task), *of_old_run)
         value = job_state.with_header(value, header | job_state.header_of_value(value))
         change = self._task.change(delay=0, value=value, attempt=0, err="", status=wire.Waits())

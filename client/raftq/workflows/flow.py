@@ -34,7 +34,7 @@ from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handles import ref_of
 from raftq.jobs.job_state import with_header
 from raftq.jobs.progress import read_only
-from raftq.jobs.serialization.arguments import encode
+from raftq.jobs.serialization.json_types import encode
 from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
@@ -333,7 +333,7 @@ class AsyncFlow(BaseFlow):
 
         If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is replaced.
         """
-        return self._insert("enqueue", function, args, kwargs, lambda id_, _zones: id_)
+        return self._insert("enqueue", function, args, kwargs, lambda id_, _meta, _memo: id_)
 
     def _insert(
         self, kind: Kind, function: JobFunction[..., Any], args: Any, kwargs: Any, read: Decode
@@ -551,7 +551,8 @@ class AsyncFlow(BaseFlow):
             received.value,
         )
         if types_of(signal).is_update:
-            value = UpdateRequest(signal, value, partial(self._answer, received.number))
+            stored = partial(machine.replies.stored, received.number)
+            value = UpdateRequest(signal, value, partial(self._answer, received.number), stored)
             machine.replies.open(received.number, received.signal, value)
         return signal.name, value
 

@@ -1,6 +1,5 @@
 """The class ``WorkflowHandle``: signal, update, cancel, read, requeue, fork and check a workflow."""
 
-import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -21,16 +20,16 @@ from raftq.errors import (
     UpdateRejected,
     UpdateUnanswered,
 )
-from raftq.jobs.definition import active_run, app_state, spec_of
+from raftq.jobs.definition import active_run, app_state, awaiting_loop, spec_of
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
-from raftq.jobs.serialization.arguments import decode
+from raftq.jobs.serialization.codec import pack, packed, unpack
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import MAX_NAME_CHARS, DeliveryReply, WorkflowReport, WorkflowStart
 from raftq.worker.exceptions import Reject
 from raftq.workflows.journal import read_journal
-from raftq.workflows.updates import Signal, encode_as, signal_of, types_of
+from raftq.workflows.updates import Signal, signal_of, types_of
 
 V = TypeVar("V")
 T = TypeVar("T")
@@ -131,7 +130,12 @@ class WorkflowHandle(Job[R_co]):
                 f"the workflow has received {signal.name} as a signal without reply="
             )
         return cast(
-            T, decode(reply.reply, types_of(signal).reply, "the update is applied, but its reply")
+            T,
+            unpack(
+                packed(reply.reply, reply.reply_meta),
+                types_of(signal).reply,
+                "the update is applied, but its reply",
+            ),
         )
 
     async def _deliver(
@@ -156,9 +160,10 @@ class WorkflowHandle(Job[R_co]):
                 f"the job {run.state().name} cannot wait for {self}, because it would occupy a slot that the workflow"
                 " may need: use send without wait="
             )
-        encoded = encode_as(value, types_of(signal).value, "the signal")
+        self._ref.check_is_sent()
+        encoded, meta = pack(value, types_of(signal).value, "the signal")
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
-        send = partial(client.signal_workflow, name, encoded, by=by, **self._selection())
+        send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())
         # In a test, neither a worker nor the clock runs while the sender waits.
         in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
@@ -168,7 +173,7 @@ class WorkflowHandle(Job[R_co]):
                 )
             self.is_new = self.is_new if start is None else reply.started is True
             if in_memory is not None:
-                await asyncio.to_thread(in_memory.run_ready)
+                await in_memory.run_ready(awaiting_loop.get())
                 wait_s = wait_s if in_memory.max_wait_s == inf else _MIN_WAIT_S
                 reply = await send(signal_id=reply.signal_id or "", wait=wait_s)
         except NotFound as error:

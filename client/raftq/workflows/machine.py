@@ -25,7 +25,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import msgspec
 
 from raftq.errors import MisuseError
-from raftq.jobs.serialization.arguments import decode
+from raftq.jobs.serialization.codec import InvalidValue, Memo, packed, unpack
 from raftq.jobs.serialization.stored_errors import load_error
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Event, JournalEntry, Row
@@ -34,6 +34,7 @@ from raftq.worker.exceptions import Reject, only_error
 from raftq.workflows import matching
 from raftq.workflows.child_counts import ChildCounts
 from raftq.workflows.compatibility import CodeChanged, difference, for_replay
+from raftq.workflows.decoded import Decoded
 from raftq.workflows.fork_point import ForkPoint
 from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
 from raftq.workflows.matching import describe, is_optional
@@ -47,7 +48,7 @@ _MAX_DROPPED: Final = 20  # signals whose errors are in an entry's metadata
 _MAX_REASON_CHARS: Final = 300  # of such an error
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
 
-Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
+Decode: TypeAlias = Callable[[Any, Any, Memo], Any]  # takes a result as JSON types, and its meta
 Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
 """Decodes the arguments, or raises CodeChanged. Returns a function that begins the body."""
 
@@ -202,6 +203,7 @@ class WorkflowMachine:
         self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
         self.receivers: dict[asyncio.Future[Any], Mapping[str, Any]] = {}  # their types by name
         self.replies = Replies()
+        self.decoded = Decoded()
         self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}  # whose result is a signal
         # With the digests of their values. The one that was read or answered last comes last.
         self._signal_ids: dict[str, str] = {}
@@ -232,6 +234,7 @@ class WorkflowMachine:
         for entry in entries:
             self._recorded_signals |= entry.read
             self.replies.note_stored(entry.replies)
+            self.decoded.note_stored(entry.decoded)
             self._recorded_maps |= entry.maps
             self._noted_waiting = self._noted_waiting if entry.waiting is None else entry.waiting
             self._note_held(entry.held)
@@ -341,7 +344,9 @@ class WorkflowMachine:
         entry.cancelled = self.cancelled_timers
         if not self.is_replaying:
             del entry.awaited[_MAX_AWAITED:]
-            entry.is_deadlocked, entry.replies = self.is_deadlocked(), self.replies.for_entry()
+            entry.is_deadlocked = self.is_deadlocked()
+            entry.decoded = self.decoded.for_entry(entry.events)
+            entry.replies = self.replies.for_entry() if self.decoded.fit(entry.events) else {}
             receiving = self._receiving()
             entry.waiting = None if receiving == self._noted_waiting else receiving
             dropped = [item for item in self.read_signals.items() if item[1]]
@@ -360,6 +365,7 @@ class WorkflowMachine:
         """Open the commands of an entry that has just been stored."""
         self.entries.append(entry)
         self.replies.note_stored(entry.replies)
+        self.decoded.note_stored(entry.decoded)
         for command, row in zip(commands, entry.commands, strict=True):
             self._open(command, row)
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
@@ -601,11 +607,7 @@ class WorkflowMachine:
                 self._drop(signal)
                 continue
             try:
-                value = decode(
-                    msgspec.json.decode(signal.value),
-                    type_,
-                    f"its value does not have the type {name_of_type(type_)}",
-                )
+                value = self._value_of(signal, type_, which)
             except Exception as error:  # noqa: BLE001 - the checks of a type can raise anything
                 self._drop(signal)
                 reason = headline(error).removeprefix("TypeError: ")[:_MAX_REASON_CHARS]
@@ -616,6 +618,18 @@ class WorkflowMachine:
                 self.read_signals[which] = ""
                 return TakenSignal(signal, which, arrival, value)
         return None
+
+    def _value_of(self, signal: wire.Signal, type_: Any, which: str) -> Any:
+        stored = packed(msgspec.json.decode(signal.value), signal.meta)
+        stored.meta.pop("validated", None)  # any sender can write it
+        try:
+            return unpack(stored, type_, "value", memo=self.decoded.memo(which))
+        except TypeError as error:
+            is_invalid = isinstance(error, InvalidValue)
+            problem = (
+                "is invalid" if is_invalid else f"does not have the type {name_of_type(type_)}"
+            )
+            raise TypeError(f"its value {problem}{str(error).removeprefix('value')}") from None
 
     def _drop(self, signal: wire.Signal) -> None:
         self._dropped_ids.add(signal.identity())
@@ -749,7 +763,7 @@ class WorkflowMachine:
     # --- events ---------------------------------------------------------------------------------
 
     def _on_signal(self, signal: wire.Signal) -> None:
-        self.payload_bytes += len(signal.value)
+        self.payload_bytes += len(signal.value) + (size_of(signal.meta) if signal.meta else 0)
         if signal.id:
             self._signal_ids[signal.identity()] = signal.digest()
         self._signals[self.loop.runs] = signal
@@ -787,14 +801,15 @@ class WorkflowMachine:
         self.open[crashed.number].crashes += 1
 
     def _on_done(self, done: wire.Done) -> None:
-        self.payload_bytes += len(done.result)
+        result_bytes = len(done.result) + (size_of(done.meta) if done.meta else 0)
+        self.payload_bytes += result_bytes
         command = self.open.pop(done.number, None)
         if command is None:  # a timer that newer code has cancelled
             return
         # After a fork point, no reused command depends on the timeout.
         if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
-        result, command.result_bytes = None, len(done.result)
+        result, command.result_bytes = None, result_bytes
         if command.kind == "timer":
             self._last_timer = command
             if command.task is not None:
@@ -803,7 +818,9 @@ class WorkflowMachine:
             self.children.add_end(has_succeeded=True)
         if command.decode is not None:
             try:
-                result = command.decode(msgspec.json.decode(done.result), done.zones)
+                result = command.decode(
+                    msgspec.json.decode(done.result), done.meta, self.decoded.memo(str(done.number))
+                )
             except TypeError as error:
                 raise CodeChanged(
                     f"step {done.number}, {command.row.name}: {error}", done.number

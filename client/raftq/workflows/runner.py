@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftq.errors import DependencyError, RaftqError
+from raftq.errors import DependencyError, PermissionDenied, RaftqError
 from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.dependencies import aended_jobs
@@ -212,8 +212,8 @@ class Runner:
             self._events.append(TimedEvent(0, forked))
         elif self._machine.id != self._task.id:
             self._events.append(TimedEvent(0, wire.Resumed(self._task.id)))
-        for step in status.requeued_steps(self._machine, self._task, self._journal.last_status):
-            self._events.append(TimedEvent(0, wire.Requeued(step.number)))
+        for event in status.retry_events(self._machine, self._task, self._journal.last_status):
+            self._events.append(TimedEvent(0, event))
         if self._task.expired_leases:
             self._record_crash()
 
@@ -266,7 +266,7 @@ class Runner:
             await self._discard_output()
             self._journal.only_signals = machine.accepted_signals()
             expects_messages = self._expects_messages(message_count)
-            if fed and not expects_messages and self._is_last_entry(now_ms):
+            if fed and not expects_messages and self._is_last_entry(now_ms, fed):
                 self._defer(now_ms, fed, message_count)
                 return self._end_claim()
             has_appended = await self._append(now_ms, fed, message_count)
@@ -304,8 +304,12 @@ class Runner:
             raise error
 
     def _has_more_to_store(self) -> bool:
-        machine = self._machine
-        return bool(machine.replies.unstored or (not self._refusal and machine.recordable()))
+        return self._has_unstored_metadata() or bool(
+            not self._refusal and self._machine.recordable()
+        )
+
+    def _has_unstored_metadata(self) -> bool:
+        return bool(self._machine.replies.unstored or self._machine.decoded.unstored)
 
     def _expects_messages(self, message_count: int) -> bool:
         """Return whether the inbox has more messages, or soon will while children end quickly. A read costs less than a replay."""
@@ -313,12 +317,14 @@ class Runner:
         is_busy = message_count > 1 and any(kind in CHILD_KINDS for kind in kinds)
         return is_busy or self._journal.unread > message_count
 
-    def _is_last_entry(self, now_ms: int) -> bool:
+    def _is_last_entry(self, now_ms: int, fed: list[wire.Event]) -> bool:
         """Return whether nothing is left to do on this worker once the events that were just fed are stored."""
         machine, commands = self._machine, self._machine.recordable()
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
-        if len(machine.replies.for_entry()) < len(machine.replies.unstored):
+        if len(machine.replies.for_entry()) < len(
+            machine.replies.unstored
+        ) or not machine.decoded.fit(fed):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
             return False  # the next journal is named after the end of this one
@@ -473,11 +479,8 @@ class Runner:
         # For a child whose key is in use: the change that frees the key, or None if there is none.
         conflicts: dict[Command, Change | None] = {}
         while True:
-            commands = self._machine.recordable()
-            if postponed := set(self._postponed_steps()):
-                commands = [command for command in commands if command not in postponed]
-            commands = _limited(commands, max_children)
-            if not (fed or message_count or commands or self._machine.replies.unstored):
+            commands = _limited(self._commands_to_record(fed), max_children)
+            if not (fed or message_count or commands or self._has_unstored_metadata()):
                 return False
             inserts = self._inserts_of(commands, conflicts)
             copies = await self._copy_journals(inserts)
@@ -497,6 +500,11 @@ class Runner:
             except RaftqError as error:
                 if not inserts:
                     raise
+                # Without the permission ``change``, this worker is an ordinary producer there.
+                if isinstance(error, PermissionDenied) and sum(
+                    map(children.drop_validated, inserts)
+                ):
+                    continue
                 conflicting = _conflicting(inserts, error)
                 for command in conflicting:
                     client = self._services.client
@@ -512,6 +520,12 @@ class Runner:
             else:
                 self._record(commands, entry)
                 return True
+
+    def _commands_to_record(self, fed: list[wire.Event]) -> list[Command]:
+        commands, postponed = self._machine.recordable(), set(self._postponed_steps())
+        if not self._machine.decoded.fit(fed):  # their arguments may depend on the rest
+            return [command for command in commands if command.kind == "timer"]
+        return [command for command in commands if command not in postponed]
 
     async def _copy_journals(self, inserts: dict[Command, Insert]) -> list[Append]:
         """Return the journals of the children that resume failed ones. Remove those whose original is no longer kept."""
@@ -610,6 +624,8 @@ class Runner:
 
     async def _begin_work(self) -> None:
         """Start or stop the work of each open command. This is idempotent, so a new claim needs no other recovery."""
+        if self._machine.decoded.unstored:  # the arguments of a retry may depend on them
+            return
         now_ms = self._now_ms()
         suspect = self._suspect_step(now_ms)
         for number, command in list(self._machine.open.items()):

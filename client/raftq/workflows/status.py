@@ -72,15 +72,15 @@ def fields_of(waits: wire.Waits) -> dict[str, Any]:
     return {"status": waits, "err": err, "reason_code": "step_failed"}
 
 
-def requeued_steps(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list[Command]:
-    """Return the failing steps if an operator has requeued the task since its status ``last`` was stored.
+def retry_events(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list[wire.Event]:
+    """Return the events that retry the failing steps, if someone has asked for that since the status ``last`` was stored.
 
-    Only a requeue clears both the error and the count. If the step has run since, it has another time.
+    A schedule clears the task's error, and a requeue also its count. If the step has run since, it has another time.
     """
-    if last.failing is None or task.err or task.attempt:
-        return []
     steps = failing_steps(machine)
-    return steps if any(step.at == last.failing.at for step in steps) else []
+    if last.failing is None or task.err or all(step.at != last.failing.at for step in steps):
+        return []
+    return [wire.Retry(it.number, 0) if task.attempt else wire.Requeued(it.number) for it in steps]
 
 
 def progress_of(task: Task) -> bytes:

@@ -11,7 +11,8 @@ from typing import Any, Final, Generic, NamedTuple, Never, TypeGuard, TypeVar, o
 import msgspec
 
 from raftq.errors import MisuseError
-from raftq.jobs.serialization.arguments import check_hint, decode, encode
+from raftq.jobs.serialization.codec import InvalidValue, pack_validated
+from raftq.jobs.serialization.json_types import check_hint, encode
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import MAX_REPLY_BYTES, UpdateReply
 from raftq.workflows.values import to_raw
@@ -90,13 +91,6 @@ def signal_of(name: str | Signal[Any, Any], type_: Any = Any) -> Signal[Any, Any
     return name
 
 
-def encode_as(value: object, type_: Any, what: str) -> Any:
-    """Return a value as JSON types. Raise TypeError unless its receiver could decode it as ``type_``."""
-    encoded = encode(value, what)
-    decode(encoded, type_, what)
-    return encoded
-
-
 class UpdateRequest(Generic[V, R]):
     """An update that the body has received. Answer it once, now or later, from any of the body's tasks.
 
@@ -105,11 +99,15 @@ class UpdateRequest(Generic[V, R]):
     """
 
     def __init__(
-        self, signal: Signal[V, R], value: V, answer: Callable[[UpdateReply], None]
+        self,
+        signal: Signal[V, R],
+        value: V,
+        answer: Callable[[UpdateReply], None],
+        stored: Callable[[], UpdateReply | None],
     ) -> None:
         self.value = value
         """What the sender has passed."""
-        self._signal, self._answer = signal, answer
+        self._signal, self._answer, self._stored = signal, answer, stored
 
     def reply(self, value: R) -> None:
         """Make the sender's ``update`` return a copy of this value.
@@ -119,10 +117,17 @@ class UpdateRequest(Generic[V, R]):
             ValueError: it has more than 64 KiB as JSON.
             MisuseError: the request is already answered, or the caller is a step.
         """
-        text = to_raw(encode_as(value, types_of(self._signal).reply, "the reply"))
-        if len(text) > MAX_REPLY_BYTES:
-            raise ValueError(f"the reply has {len(text)} bytes; the limit is {MAX_REPLY_BYTES}")
-        self._answer(UpdateReply("replied", text))
+        try:
+            json, meta = pack_validated(value, types_of(self._signal).reply, "the reply")
+        except InvalidValue:
+            # In a replay, the clock may have invalidated what was once accepted.
+            json, meta, stored = encode(value, "the reply"), {}, self._stored()
+            if stored is None or (stored.state, stored.value) != ("replied", to_raw(json)):
+                raise
+        text = to_raw(json)
+        if (size_bytes := len(text) + (size_of(meta) if meta else 0)) > MAX_REPLY_BYTES:
+            raise ValueError(f"the reply has {size_bytes} bytes; the limit is {MAX_REPLY_BYTES}")
+        self._answer(UpdateReply("replied", text, meta=meta or None))
 
     def reject(self, reason: str) -> None:
         """Make the sender's ``update`` raise ``UpdateRejected``, with up to 1,000 characters of ``reason``.
@@ -150,6 +155,9 @@ class Replies:
 
     def open(self, number: str, signal: wire.Signal, request: object) -> None:
         self.updates[number], self._open[number] = signal, weakref.ref(request)
+
+    def stored(self, number: str) -> UpdateReply | None:
+        return self._stored.get(number)
 
     def answer(self, number: str, reply: UpdateReply) -> UpdateReply:
         """Close a request, and return the reply that counts."""

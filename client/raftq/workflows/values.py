@@ -4,20 +4,19 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from hashlib import blake2b
 from types import FunctionType
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Raw
 
 from raftq.errors import InvalidRequest
-from raftq.jobs.serialization.arguments import Result, check_hint
+from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
 from raftq.model.values import encode_payload
 from raftq.wire.formats import MalformedError, check_nesting
-from raftq.wire.job_header import Zones
 from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 # An outline shows only so much of a value.
@@ -139,29 +138,19 @@ class StepResult(Result):
 
     def __init__(self, function: Callable[..., Any]) -> None:
         super().__init__(function)
-        self._adapter: Any = None
         try:
-            check_hint(self._result_type, "result", with_pydantic=False)
+            self.check_result()
         except TypeError:
             if "pydantic" not in sys.modules:
                 raise
-            self._adapter = sys.modules["pydantic"].TypeAdapter(self._result_type)
+            self._result_type = Annotated[self._result_type, _for_pydantic()]
+            self.check_result()
 
-    def encode_result(self, result: object) -> tuple[Any, Zones]:
-        if self._adapter is None:
-            return super().encode_result(result)
-        encoded = self._adapter.dump_python(result, mode="json", by_alias=True, round_trip=True)
-        if self.decode_result(encoded) != result:
-            raise TypeError("the result would not be decoded as the same value by its type hint")
-        return encoded, {}
 
-    def decode_result(self, result: object, zones: Zones | None = None) -> Any:
-        if self._adapter is None:
-            return super().decode_result(result, zones)
-        try:
-            return self._adapter.validate_json(msgspec.json.encode(result))
-        except ValueError as error:
-            raise TypeError(str(error)) from error
+@cache
+def _for_pydantic() -> object:
+    """Return an annotation that constrains nothing."""
+    return sys.modules["pydantic"].Field()
 
 
 _cached_codec: Final = lru_cache(1_000)(StepResult)

@@ -96,7 +96,7 @@ class _Header(Struct):
     truncated: Any = False
     omitted: Any = ""
     jobs: list[str] = field(default_factory=list)
-    zones: Raw = Raw()
+    meta: Raw = Raw()
 
 
 _NO_CONTENTS: Final = ("", "", "", "", "", 0)  # of an attempt
@@ -214,8 +214,8 @@ def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
             return value, _NO_HEADER
         if (header := _header_in(bytes(members.pop(HEADER, b"")))) is not _NO_HEADER:
             details.parents = [id_[:_MAX_PARENT_CHARS] for id_ in header.jobs[:_MAX_PARENTS]]
-            if header.zones:  # they belong to the arguments
-                members[HEADER] = Raw(b'{"zones":%b}' % bytes(header.zones))
+            if header.meta:  # they belong to the arguments
+                members[HEADER] = Raw(b'{"meta":%b}' % bytes(header.meta))
             return json.encode(members), header
     return value, _NO_HEADER
 

@@ -28,9 +28,10 @@ WORKER_FIELDS: Final = frozenset(
         "incompatible_since",
         "progress",
         "result",
-        "result_zones",
+        "result_meta",
         "runs",
         "successor",
+        "validated",
     )
 )
 _decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode

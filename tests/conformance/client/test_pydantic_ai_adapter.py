@@ -5,8 +5,18 @@ import gc
 from contextlib import nullcontext
 
 import pytest
-from pydantic_ai import Agent, ModelMessage, ModelRetry, RunContext, TextOutput
+from pydantic_ai import (
+    Agent,
+    BinaryContent,
+    ModelMessage,
+    ModelResponse,
+    ModelRetry,
+    RunContext,
+    TextOutput,
+    ToolCallPart,
+)
 from pydantic_ai.capabilities import ProcessHistory
+from pydantic_ai.models.concurrency import ConcurrencyLimitedModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.models.test import TestModel
 
@@ -212,3 +222,45 @@ def test_agent_runs_outside_workflows():
 
 def shout(text: str) -> str:
     return text.upper()
+
+
+def test_max_concurrency_is_refused_in_workflow(run):
+    with pytest.raises(raftq.JobFailed, match=r"max_concurrency.*ConcurrencyLimitedModel"):
+        run(replayed(new_agent(max_concurrency=2))).result()
+
+
+def test_concurrency_limited_model_is_shared_by_workflows():
+    app, model = raftq.App("/agents"), ConcurrencyLimitedModel(TestModel(), 2)
+    ask = app.workflow(replayed(new_agent(model)))
+    with InMemoryApp(app) as jobs:
+        handles = [ask.enqueue() for _ in range(6)]
+        jobs.advance("6s")
+        assert {handle.status().state for handle in handles} == {"finished"}
+
+
+def test_conversation_with_picture_can_be_carried_over_a_restart(run):
+    agent, picture = new_agent(), BinaryContent(b"\x89PNG\xff", media_type="image/png")
+
+    async def chat(flow, history: list[ModelMessage]) -> bytes:
+        result = await agent.run(["see", picture], message_history=history)
+        if len(history) < 4:
+            flow.restart(result.all_messages())
+        return history[0].parts[0].content[1].data
+
+    assert run(chat, []).result() == picture.data
+
+
+def test_advised_fork_asks_model_again_after_invalid_output():
+    app, answers = raftq.App("/agents"), ["7", "many", "some"]
+
+    def answer(_messages, info):
+        return ModelResponse([ToolCallPart(info.output_tools[0].name, {"response": answers.pop()})])
+
+    ask = app.workflow(replayed(new_agent(FunctionModel(answer), output_type=int)))
+    with InMemoryApp(app) as jobs:
+        handle = ask.enqueue()
+        jobs.advance()
+        assert handle.status().error.endswith(f"raftq fork {handle.id} --step 2")
+        fork = handle.fork(2)
+        jobs.advance("6s")
+        assert fork.result() == 7

@@ -240,12 +240,12 @@ async def test_cancel_by_id_finds_only_tasks_of_the_named_function(shop):
 
 async def test_requeue_removes_the_result_of_an_ended_job(shop, monkeypatch):
     monkeypatch.setattr(actions, "_BATCH_BYTES", 1)
-    value = {"n": 10**30, "#": {"result": 7, "progress": 1, "zones": {}}}
+    value = {"n": 10**30, "#": {"result": 7, "progress": 1, "meta": {}}}
     for id_ in "ab":
         await shop.client.put(f"{MAIL}/done/gc=0", value, id=id_, delay="1h")
     assert await shop.client.requeue(id=["a", "b"]) == 2
     assert [task.value for task in await shop.client.tasks(MAIL)] == [
-        {"n": 10**30, "#": {"zones": {}}}
+        {"n": 10**30, "#": {"meta": {}}}
     ] * 2
 
 

@@ -111,7 +111,9 @@ def _value(source: Source) -> dict[str, Any]:
     for _ in range(source.below(3)):
         path = source.pick(PATHS)[: 1 + source.below(5)]
         path += [source.pick(STEPS) for _ in range(source.below(8) // 3)]
-        header["zones"] = {source.pick(ZONES): [path, source.pick(PATHS)]}
+        paths = [path[1:], source.pick(PATHS)[1:]]
+        meta = {"zones": {source.pick(ZONES): paths}, "unset": {str(source.pick(STEPS)): paths}}
+        header["meta"] = {str(path[0]): meta}
     value = ARGUMENTS | {HEADER: header}
     if source.below(8) == 7:
         value[source.pick(sorted(value))] = source.pick(JUNK)

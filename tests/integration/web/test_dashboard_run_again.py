@@ -15,7 +15,7 @@ def rerun(shop: Shop, insert: Insert):
 
 
 def test_rerun_keeps_group_priority_and_time_zones(shop: Shop) -> None:
-    header = {"zones": [[["at"], "Europe/Berlin"]]}
+    header = {"meta": {"at": {"zones": {"Europe/Berlin": [[]]}}}}
     value = {"at": "2027-01-10T12:00:00+01:00", "#": header | {"result": 1}}
     insert = Insert("/again/remind", value, group="acme", priority=9)
     expect(rerun(shop, insert)).to_contain_text("enqueued")

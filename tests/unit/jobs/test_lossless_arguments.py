@@ -251,8 +251,8 @@ def test_decode_tolerates_invalid_zone_metadata() -> None:
     @app.job
     def take(when: datetime | None = None) -> None: ...
 
-    for zones in ("odd", {"Moon/Base": [["when"]]}, {"UTC": [["when", "year", 3]]}, {"UTC": 7}):
-        value = {"when": "2030-01-01T00:00:00Z", "#": {"zones": zones}}
+    for zones in ("odd", {"Moon/Base": [[]]}, {"UTC": [["year", 3]]}, {"UTC": 7}):
+        value = {"when": "2030-01-01T00:00:00Z", "#": {"meta": {"when": {"zones": zones}}}}
         assert spec_of(take).arguments.decode(value, lambda _type, given: given)[0][0].year == 2030
 
 
@@ -277,7 +277,7 @@ def test_encode_accepts_converted_key_in_other_spelling() -> None:
 
 def test_encode_accepts_set_with_ambiguous_datetime() -> None:
     moment = datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN)
-    assert sent(set[datetime], {moment}) == {moment.astimezone(UTC)}
+    assert sent(set[datetime], {moment}) == {moment}
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 import pytest
 from tests.unit.jobs.test_jobs import clock, queue, working
 
-from raftq import App
+from raftq import App, InvalidRequest, Job
+from raftq.testing import InMemoryApp
 
 app = App("/requeued", queue.client())
 
@@ -62,3 +63,30 @@ def test_enqueue_over_failed_job_applies_new_priority_and_group() -> None:
         later = send_mail.options(key="k", priority=3, group="u1").enqueue("bob")
         task = client.task(later.id)
     assert (later.is_new, task.queue, task.priority, task.group) == (True, send_mail.queue, 3, "u1")
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_requeue_refuses_job_whose_argument_has_expired(is_cancelled: bool) -> None:
+    app = App("/shop")
+
+    @app.job(keep="1m")
+    def price() -> int:
+        return 7
+
+    @app.job(keep="1d")
+    def bill(priced: Job[int]) -> int:
+        return priced.result()
+
+    with InMemoryApp(app) as jobs:
+        priced = price.enqueue()
+        jobs.advance()
+        job = bill.enqueue(priced)
+        if is_cancelled:
+            job.cancel()
+        jobs.advance("3h")
+        app.client.configure("/shop/*")  # any write lets the cluster collect
+        jobs.advance("1m")
+        before = job.status()
+        with pytest.raises(InvalidRequest, match=f"{priced.id}.* is no longer kept"):
+            job.requeue()
+        assert job.status() == before

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode_custom
+from raftq.jobs.serialization.arguments import Arguments
+from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 
 
 class Level(IntEnum):

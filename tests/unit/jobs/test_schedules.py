@@ -395,7 +395,7 @@ async def test_changed_jitter_neither_repeats_nor_skips_a_run(before: Any, after
 
 def test_job_of_missed_runs_has_the_deadline_of_the_last_one() -> None:
     schedule = ScheduleTask(queue="/a/b", schedule="1h", expires_ms=2 * HOUR_MS, due=HOUR_MS)
-    job = schedule.job(now_ms=18 * HOUR_MS + 35 * MINUTE_MS)
+    job = schedule.job(now_ms=18 * HOUR_MS + 35 * MINUTE_MS, schedule_id="s")
     assert job is not None
     assert job.expires_ms == 85 * MINUTE_MS
 

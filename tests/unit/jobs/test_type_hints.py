@@ -15,7 +15,8 @@ from pydantic.alias_generators import to_camel
 
 import raftq
 from raftq.jobs.functions import prepare
-from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode, encode_custom
+from raftq.jobs.serialization.arguments import Arguments
+from raftq.jobs.serialization.json_types import decode_custom, encode, encode_custom
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

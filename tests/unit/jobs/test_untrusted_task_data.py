@@ -16,7 +16,7 @@ import pytest
 
 import raftq
 from raftq.jobs.definition import spec_of
-from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.json_types import decode_custom
 from raftq.jobs.serialization.stored_errors import load_error, name_of
 from raftq.testing import InMemoryApp
 from raftq.wire.journal.entries import StoredError
@@ -30,7 +30,7 @@ INVALID_HEADERS = [
     {"incompatible_since": 10**18},
     {"jobs": "a"},
     {"jobs": [{}]},
-    {"zones": {"UTC": [[{}]]}},
+    {"meta": {"a": {"zones": {"UTC": [[{}]]}}}},
     {"incompatible_since": "x"},
     {"runs": [1]},
 ]
@@ -66,7 +66,7 @@ def decoded(hint: Any, value: object, *path: str | int, zone: str = "Europe/Berl
     def take(argument) -> None: ...
 
     take.__annotations__["argument"] = hint
-    document = {"argument": value, "#": {"zones": {zone: [["argument", *path]]}}}
+    document = {"argument": value, "#": {"meta": {"argument": {"zones": {zone: [path]}}}}}
     return spec_of(raftq.App("/shop").job(take)).arguments.decode(document, decode_custom)[0][0]
 
 
@@ -135,7 +135,7 @@ def test_zones_are_restored_in_every_kind_of_container() -> None:
     with InMemoryApp(app) as jobs:
         job = plan.enqueue({1: [Leg((Stop(noon),))]}, Trip(start=noon, end=noon), {1.5: noon})
         jobs.advance()
-        assert job.result() == [*["Europe/Berlin"] * 3, "UTC+02:00"]
+        assert job.result() == ["Europe/Berlin"] * 4
 
 
 @pytest.mark.parametrize("header", INVALID_HEADERS, ids=str)

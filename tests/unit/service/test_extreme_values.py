@@ -59,7 +59,7 @@ class Header(Struct, omit_defaults=True):
     result: Any = None
     truncated: Any = None
     omitted: Any = None
-    zones: Any = None
+    meta: Any = None
     error: dict[str, Any] = {}
     jobs: list[str] = []
 

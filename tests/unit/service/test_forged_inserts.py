@@ -17,7 +17,7 @@ from raftq.adapters.celery.layout import Location
 from raftq.jobs import job_state
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.wire.formats import MalformedError, decode
-from raftq.wire.job_header import ZONES, JobHeader
+from raftq.wire.job_header import META, JobHeader
 from raftq.wire.journal import entries
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 from raftq.wire.names import FUNCTIONS_SUFFIX, done_queue
@@ -42,7 +42,7 @@ CELERY: Final = Location(None, "/shop")
 # The header fields that the enqueuer chooses, as it chooses the arguments.
 OF_ENQUEUER: Final = {
     job_state.JOBS,
-    ZONES,
+    META,
 }
 
 WORKER_QUEUES: Final = {
@@ -102,7 +102,7 @@ def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
         for module in (job_state, entries)
         for name, value in vars(module).items()
         if name.isupper() and isinstance(value, str) and value.isidentifier()
-    } - {ASYNCIO_TIMEOUT}  # a value in a journal
+    } - {ASYNCIO_TIMEOUT, entries.START}  # values in a journal
     typed = set(JobHeader.__struct_fields__) - set(job_state.TRACE_CONTEXT)
     assert fields <= typed == OF_ENQUEUER | WORKER_FIELDS
 

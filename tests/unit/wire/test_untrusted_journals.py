@@ -5,6 +5,8 @@ from msgspec import Raw, json
 
 from raftq.wire.journal import forks
 from raftq.wire.journal.entries import UNREADABLE, readable, valid_entries
+from raftq.wire.journal.signals import event_of, message_value
+from raftq.wire.task_logs import LogRecord
 
 STEP = ["step", "s", [1]]
 START = {"t": 1, "in": [["start", {}, "seed"]], "out": [STEP]}
@@ -44,7 +46,7 @@ def test_valid_entries_keeps_no_decoded_values():
     first, second = read(START, {"t": 2, "in": events})
     failed, _, done = second.events
     assert first.commands[0].arguments == Raw(b"[1]")
-    assert (failed.error.args, done.zones) == (Raw(b'["a"]'), Raw(b'{"UTC":[[]]}'))
+    assert (failed.error.args, done.meta) == (Raw(b'["a"]'), Raw(b'{"UTC":[[]]}'))
 
 
 def test_readable_replaces_what_clients_cannot_decode():
@@ -55,3 +57,24 @@ def test_default_step_is_zero_once_its_searches_are_used_up(monkeypatch):
     assert forks.default_step(read(START)) > 0
     monkeypatch.setattr(forks, "_MAX_SEARCHES", 0)
     assert forks.default_step(read(START)) == 0
+
+
+@pytest.mark.parametrize("text", [b'{"#meta":1}', b'{"#meta":1e999,"value":1}'])
+def test_event_of_keeps_value_that_only_begins_like_envelope(text: bytes) -> None:
+    event = event_of(LogRecord("signal", 0, Raw(text)))
+    assert (event.value, event.meta) == (Raw(text), None)
+
+
+@pytest.mark.parametrize("meta", [None, {"unset": {"email": [[]]}}])
+@pytest.mark.parametrize("text", [b"7", b'{"#meta":{},"value":1}'])
+def test_event_of_returns_value_and_meta_of_message_value(text: bytes, meta: object) -> None:
+    event = event_of(LogRecord("signal", 0, message_value(Raw(text), meta)))
+    assert (event.value, event.meta) == (Raw(text), meta)
+
+
+def test_valid_entries_encodes_meta_of_signals_and_replies() -> None:
+    text = (
+        b'{"t":1,"in":[["signal","a",1,"","","",false,[1]]],"replies":{"1 a":["replied",1,"",[2]]}}'
+    )
+    (entry,) = valid_entries([text], 10)
+    assert (entry.events[0].meta, entry.replies["1 a"].meta) == (Raw(b"[1]"), Raw(b"[2]"))

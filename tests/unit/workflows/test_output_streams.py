@@ -12,7 +12,7 @@ from tests.workflows.simulation import _Clock, _simulate
 
 import raftq
 from raftq.jobs.functions import prepare
-from raftq.testing import ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.worker import streams
 from raftq_cluster.core.handlers import streams as core_streams
@@ -385,3 +385,62 @@ def test_cancel_reaches_emitting_function_within_a_second(app, log, kind, cancel
     _simulate(run())
     assert cancel_at < log.count(False) < cancel_at + 15
     assert len(log) == (61 if "undo" in kind else log.count(False))
+
+
+def test_stream_by_key_refuses_cursor_of_earlier_run(app, jobs):
+    @app.job(keep="1h")
+    def count(to: int) -> None:
+        for number in range(to):
+            raftq.current_job().emit(number)
+
+    first = count.options(key="k").enqueue(2)
+    jobs.advance()
+    cursor = next(count.job("k").stream()).cursor
+    for handle in (first, count.job("k")):
+        assert [it.value for it in handle.stream(cursor)] == [1, None]
+    count.options(key="k", rerun=True).enqueue(3)
+    jobs.advance()
+    for old in (cursor, 1):
+        with pytest.raises(raftq.InvalidRequest, match="cursor"):
+            next(count.job("k").stream(old))
+
+
+@pytest.mark.parametrize("is_by_key", [False, True])
+def test_stream_cursor_skips_earlier_output(app, jobs, is_by_key):
+    def say(text: str) -> None:
+        raftq.current_step().emit(text)
+
+    @app.workflow
+    async def chat(flow) -> None:
+        await flow.step(say, await flow.receive("message"))
+        flow.restart()
+
+    handle = chat.options(key="k").enqueue()
+    handle = chat.job("k") if is_by_key else handle
+    for text in ("old", "new"):
+        cursor = handle.stream_cursor()
+        handle.send("message", text, wait=1)
+        assert next(handle.stream(cursor)).value == text
+
+
+@pytest.mark.asyncio
+async def test_result_by_key_returns_result_of_run_that_it_waits_for(app):
+    began, may_end = asyncio.Event(), asyncio.Event()
+
+    @app.job(keep="1h")
+    async def build(number: int) -> int:
+        began.set()
+        await may_end.wait()
+        return number
+
+    with InMemoryApp(app) as jobs:
+        await build.options(key="k").aenqueue(1)
+        working = asyncio.create_task(jobs.aadvance())
+        await began.wait()
+        handle = build.job("k")
+        waiting = asyncio.create_task(handle.aresult())
+        await build.options(key="k", rerun=True).aenqueue(2)
+        await build.job("k").astatus()  # by now, the first request of ``waiting`` has its response
+        may_end.set()
+        await working
+        assert await waiting == 1

@@ -317,7 +317,7 @@ def test_result_that_is_too_large_for_the_journal_raises_in_the_parent(app, jobs
         ({"error": 7}, "InvalidRequest"),
         ({"omitted": "too long"}, "TooLarge"),
         ({"value": "x" * 280_000}, "TooLarge"),
-        ({"value": 7, "zones": ["x" * 280_000]}, "TooLarge"),
+        ({"value": 7, "meta": ["x" * 280_000]}, "TooLarge"),
         (None, "RuntimeError"),
     ],
 )

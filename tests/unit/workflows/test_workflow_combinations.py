@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import PurePosixPath
 
 import pytest
 
@@ -159,11 +160,11 @@ def test_cancel_ends_dead_lettered_workflow_whose_arguments_no_worker_can_decode
 def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_messages(
     app, jobs, log
 ):
-    @dataclass
-    class Checked:
-        def __post_init__(self) -> None:
+    class Checked(PurePosixPath):
+        def __new__(cls, *parts: str):
             if log:
-                raise ValueError("this release has other arguments")
+                raise TypeError("this release has other arguments")
+            return super().__new__(cls, *parts)
 
     @app.workflow
     async def order(flow, _checked: Checked) -> None:
@@ -184,11 +185,11 @@ def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_m
 def test_workflow_that_could_not_start_keeps_its_messages_and_obeys_max_running(app, jobs, log):
     releases = ["old"]
 
-    @dataclass
-    class Checked:
-        def __post_init__(self) -> None:
+    class Checked(PurePosixPath):
+        def __new__(cls, *parts: str):
             if releases[-1] == "old":
-                raise ValueError("this worker has old code")
+                raise TypeError("this worker has old code")
+            return super().__new__(cls, *parts)
 
     @app.workflow(max_running=1)
     def order(flow, _checked: Checked) -> None:
@@ -196,7 +197,7 @@ def test_workflow_that_could_not_start_keeps_its_messages_and_obeys_max_running(
         flow.sleep("1d")
 
     for _ in range(2):
-        insert = raftq.Insert(order.queue, {"_checked": {}}, kind="workflow")
+        insert = raftq.Insert(order.queue, {"_checked": "a"}, kind="workflow")
         order.job(id=app.client.modify(inserts=[insert]).inserted[0].id).send("early", "kept")
     jobs.advance("1m")
     releases.append("new")

@@ -8,6 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import raftq
+from raftq.testing import InMemoryApp
 from raftq.wire.journal import entries as wire
 from raftq.workflows.journal import Journal
 
@@ -357,3 +358,48 @@ def test_replies_leave_the_reserve_of_a_full_journal_to_the_undos(app, jobs, log
     assert len(handle.update(fill, 60_000, id="0")) == 60_000
     with pytest.raises(raftq.UpdateUnanswered, match="journal is full"):
         handle.update(fill, 60_000, id="29")
+
+
+@pytest.mark.asyncio
+async def test_aupdate_runs_steps_in_loop_of_async_test(app):
+    add, loop = raftq.Signal("add", int, reply=bool), asyncio.get_running_loop()
+
+    async def is_in_loop() -> bool:
+        return asyncio.get_running_loop() is loop
+
+    @app.workflow
+    async def account(flow) -> None:
+        while request := await flow.receive(add):
+            request.reply(await flow.step(is_in_loop))
+
+    with InMemoryApp(app):
+        handle = account.options(key="k").with_start()
+        assert await asyncio.gather(*[handle.aupdate(add, n) for n in range(3)]) == [True] * 3
+        assert handle.update(add, 1) is False  # it blocks this loop
+
+
+def test_batch_refuses_requests_about_its_own_jobs(app, jobs):
+    @app.workflow
+    async def wait(flow) -> None:
+        await flow.receive("go")
+
+    @app.job(external=True, keep="1h")
+    def approve() -> None: ...
+
+    earlier = wait.enqueue()
+    with app.batch():
+        workflow, job = wait.options(key="k").enqueue(), approve.enqueue()
+        for request in (
+            lambda: workflow.send("go"),
+            lambda: wait.job("k").send("go"),
+            lambda: wait.options(key="other").with_start().send("go"),
+            wait.job("k").cancel,
+            job.cancel,
+            job.requeue,
+            job.finish,
+        ):
+            with pytest.raises(raftq.MisuseError, match="after the block"):
+                request()
+        assert earlier.send("go")
+    assert workflow.send("go")
+    assert len(wait.list()) == 2

@@ -9,7 +9,7 @@ from typing import Final
 
 from cronsim import CronSim, CronSimError
 
-from raftq.jobs.serialization.zones import zone_named
+from raftq.jobs.serialization.meta import zone_named
 from raftq.wire.durations import Duration, duration_ms
 
 # cronsim does not understand these aliases.

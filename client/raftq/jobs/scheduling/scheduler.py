@@ -33,9 +33,9 @@ from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.job_state import has_failed
 from raftq.jobs.scheduling.schedule import Schedule, next_run_ms
-from raftq.model.tasks import Insert, Modification, Task, has_lease
+from raftq.model.tasks import Change, Insert, Modification, Task, has_lease
 from raftq.wire.durations import DAY_MS
-from raftq.wire.jobs import ScheduledJob
+from raftq.wire.jobs import MAX_SEARCHED_RUNS, SCHEDULE_HEADER, ScheduledJob
 from raftq.wire.names import SCHEDULES_SUFFIX
 from raftq.worker.exceptions import Reject
 from raftq.worker.outages import through_outages
@@ -89,7 +89,7 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
         """Return the schedule as the value of a task. Defaults are omitted, except the time zone."""
         return {"timezone": self.timezone, **msgspec.to_builtins(self)}
 
-    def job(self, now_ms: int) -> Insert | None:
+    def job(self, now_ms: int, schedule_id: str) -> Insert | None:
         """Return the insert for the run that is due, which stands for all missed runs; None if it has expired.
 
         The function's record supplies the job's kind and ``keep``.
@@ -100,7 +100,8 @@ class ScheduleTask(ScheduledJob, frozen=True, kw_only=True, omit_defaults=True):
             if expires_s <= 0:
                 return None
         id_ = secrets.token_hex(_JOB_ID_BYTES)
-        return Insert(self.queue, self.arguments, id=id_, expires=expires_s)
+        headers = {} if self.overlap else {SCHEDULE_HEADER: schedule_id}
+        return Insert(self.queue, self.arguments, id=id_, expires=expires_s, headers=headers)
 
     def _last_run_ms(self, due_ms: int, now_ms: int) -> int:
         """Return a recent one of the runs from ``due_ms`` to now. The search doubles its range, to skip long outages."""
@@ -178,7 +179,7 @@ class ScheduleRunner:
         is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._defined
         orphaned_since = (schedule.orphaned_since or task.modified) if is_orphaned else None
         schedule = replace(schedule, orphaned_since=orphaned_since)
-        last = await self._last_job(schedule)
+        last = await self._last_job(schedule) or await self._repaired_job(schedule, task.id)
         if last is None:
             return _advance(task, schedule, enqueue=True)
         return self._advance_with_open_job(task, schedule, last)
@@ -198,8 +199,9 @@ class ScheduleRunner:
         )
         if schedule.in_code and is_abandoned:
             return Modification(deletes=[last])  # the worker adds the delete of ``task``
-        retry = last if is_defined and has_failed(last) else None
-        return _advance(task, schedule, enqueue=False, retry=retry)
+        return _advance(
+            task, schedule, enqueue=False, retry=_retry_of(last) if is_defined else None
+        )
 
     async def _last_job(self, schedule: ScheduleTask) -> Task | None:
         """Return the job of the last run, if it has not ended."""
@@ -211,13 +213,29 @@ class ScheduleRunner:
         )
         return next((job for job in jobs if job.queue == schedule.queue), None)
 
+    async def _repaired_job(self, schedule: ScheduleTask, schedule_id: str) -> Task | None:
+        """Return an earlier run that was requeued or forked and has not ended, if runs must not overlap."""
+        if schedule.overlap or not schedule.last_job:
+            return None
+        assert self._client is not None
+        read = partial(self._client.tasks, schedule.queue, limit=MAX_SEARCHED_RUNS)
+        jobs = await through_outages(self._client, read)
+        return next((job for job in jobs if job.headers.get(SCHEDULE_HEADER) == schedule_id), None)
+
+
+def _retry_of(job: Task) -> Change | None:
+    """Return the change that retries a failed job, or a workflow's failing step, at once. Its failures still count."""
+    if job.reason_code == "step_failed":
+        return job.change(delay=0, err="")  # see ``workflows.status.retry_events``
+    return job.change(delay=0) if has_failed(job) else None
+
 
 def _advance(
-    task: Task, schedule: ScheduleTask, *, enqueue: bool, retry: Task | None = None
+    task: Task, schedule: ScheduleTask, *, enqueue: bool, retry: Change | None = None
 ) -> Modification:
     """Return the modification that sets the next run of a schedule that was just claimed, unless it has ended.
 
-    If the schedule is active, the modification also inserts a job if ``enqueue``, and makes the job ``retry`` ready.
+    If the schedule is active, the modification also inserts a job if ``enqueue``, and has the change ``retry``.
     """
     now_ms = task.modified  # by the cluster's clock
     removed_since = schedule.unused_since or schedule.orphaned_since
@@ -228,8 +246,8 @@ def _advance(
     changes = []
     if schedule.is_active():
         if retry is not None:
-            changes.append(retry.change(delay=0))
-        if enqueue and (job := schedule.job(now_ms)):
+            changes.append(retry)
+        if enqueue and (job := schedule.job(now_ms, task.id)):
             updated = replace(updated, last_job=job.id or "")
             inserts.append(job)
         elif enqueue:

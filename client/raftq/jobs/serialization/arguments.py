@@ -3,44 +3,28 @@
 Any program can write and read such an object: ``{"to": "ada@example.org"}``. The field ``#`` is reserved for the
 header, which holds raftq's own data about the job.
 
-A value has three forms: the original, its encoded form in JSON types, and the decoded copy that a worker gets.
-Encoding includes a trial decoding, so that the caller gets an error if the copy would differ from the original.
-
 Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
 once more at the first use.
 """
 
 import inspect
-import os
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import PurePath
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
-
-import msgspec
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from raftq.jobs.migration_hints import hint_for_call
-from raftq.jobs.serialization.pydantic_hints import adapter_of
-from raftq.jobs.serialization.round_trip import compare
-from raftq.jobs.serialization.zones import with_zones
-from raftq.model.values import to_plain
-from raftq.wire.job_header import HEADER, ZONES, Zones, read_header
+from raftq.jobs.serialization import codec
+from raftq.jobs.serialization.codec import Memo, Packed
+from raftq.jobs.serialization.json_types import DecodeHook, EncodeHook, check_hint, encode
+from raftq.wire.job_header import HEADER, META, VALIDATED, ValueMeta, read_header
 from raftq.worker.signatures import annotations_of, signature_of
 
-_RESULT: Final = "result"  # the name of a result in errors, and in the paths of its time zones
-_SECRET_REPR: Final = re.compile(r"Secret\w*\(b?'\*")  # pydantic's SecretStr('**********')
+_RESULT: Final = "result"  # the name of a result in errors
 _SCALARS: Final = (str, int, float, bool)  # encoding and decoding leave them as they are
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
 _POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
-
-
-EncodeHook: TypeAlias = Callable[[Any], Any]
-"""An encoding hook for types that msgspec does not know. Raises TypeError if it does not know them either."""
-DecodeHook: TypeAlias = Callable[[Any, Any], Any]
-"""The matching decoding hook: takes a type and the output of :data:`EncodeHook`. Raises TypeError on a mismatch."""
 
 
 class Result:
@@ -71,24 +55,23 @@ class Result:
         """Raise TypeError if no result can be decoded by the function's return type hint."""
         check_hint(self._result_type, "result")
 
-    def encode_result(self, result: object) -> tuple[Any, Zones]:
-        """Return a result as JSON types, and the time zones in it, which JSON cannot represent.
+    def encode_result(self, result: object) -> Packed:
+        """Validate a result, and return what to store.
 
         Raises:
             TypeError: the result cannot be encoded, or would not be decoded as the same value.
         """
-        encoded = encode(result, "the result")
-        zones: Zones = {}
+        self._resolve_late_hints()
         try:
-            compare(result, self.decode_result(encoded), [_RESULT], zones)
+            return codec.pack_validated(result, self._result_type, _RESULT)
         except TypeError as error:
+            encode(result, "the result")  # raises if the type hint is not to blame
             raise TypeError(f"the result does not match its type hint: {error}") from error
-        return encoded, zones
 
-    def decode_result(self, result: object, zones: Zones | None = None) -> Any:
+    def decode_result(self, result: object, meta: object = None, memo: Memo | None = None) -> Any:
         """Decode a stored result. Raise TypeError if it does not match the type hint."""
         self._resolve_late_hints()
-        return read_result(result, self._result_type, zones)
+        return codec.unpack(codec.packed(result, meta), self._result_type, _RESULT, memo=memo)
 
 
 class Arguments(Result):
@@ -149,8 +132,10 @@ class Arguments(Result):
         kwargs: Mapping[str, Any],
         encode_hook: EncodeHook,
         decode_hook: DecodeHook,
+        *,
+        is_replayed: bool = False,
     ) -> dict[str, Any]:
-        """Return the arguments of a call by name, as JSON types.
+        """Return the arguments of a call by name, as JSON types. ``is_replayed`` if the caller is a workflow's body.
 
         Raises:
             TypeError: the arguments do not match the signature, or one cannot be encoded and decoded without loss.
@@ -160,27 +145,18 @@ class Arguments(Result):
             bound = self._bind(args, kwargs)
         except TypeError as error:
             raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
-        document = {name: encode(value, name, encode_hook) for name, value in bound.items()}
-        for name in self._unresolved & document.keys():
-            _check_needs_no_hint(name, bound[name], document[name])
-        if zones := self._check_round_trip(bound, document, decode_hook):
-            document[HEADER] = {ZONES: zones}
-        return document
-
-    def _check_round_trip(
-        self, originals: dict[str, Any], document: dict[str, Any], decode_hook: DecodeHook
-    ) -> Zones:
-        """Raise TypeError unless a worker would decode ``document`` as ``originals``. Return the time zones in them."""
-        zones: Zones = {}
-        for name, encoded in document.items():
-            original = originals[name]
-            if type(encoded) is self._types[name]:  # fast path, such as a str for the hint str
-                decoded = encoded
-            else:
-                decoded = decode(encoded, self._types[name], name, decode_hook)
-            if decoded is not original and not _is_unchanged(original, encoded, decoded):
-                compare(original, decoded, [name], zones)
-        return zones
+        pack = codec.pack_replayed if is_replayed else codec.pack
+        document, metas, validated = dict[str, Any](), dict[str, ValueMeta](), list[str]()
+        for name, value in bound.items():
+            document[name], meta = pack(value, self._types[name], name, encode_hook, decode_hook)
+            if name in self._unresolved:
+                _check_needs_no_hint(name, value, document[name])
+            if meta.pop("validated", False):
+                validated.append(name)
+            if meta:
+                metas[name] = meta
+        header = {name: it for name, it in ((META, metas), (VALIDATED, validated)) if it}
+        return document | {HEADER: header} if header else document
 
     def _advice_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
         """Return the likely reason why a call does not match the signature, to append to the error; or ""."""
@@ -200,20 +176,23 @@ class Arguments(Result):
         except TypeError as error:
             raise TypeError(f"{error}; expected one of: {', '.join(self._types)}") from None
 
-    def decode(self, document: object, decode_hook: DecodeHook) -> tuple[list[Any], dict[str, Any]]:
+    def decode(
+        self, document: object, decode_hook: DecodeHook, memo: Memo | None = None
+    ) -> tuple[list[Any], dict[str, Any]]:
         """Decode the positional and keyword arguments from the value of a job.
 
         Raises:
+            InvalidValue: a validator has refused an argument.
             TypeError: the arguments do not match the signature or the type hints.
         """
         if not isinstance(document, dict):
             raise TypeError("the value of a job is an object with its arguments by name")
         if self._has_only_scalars(document):
             return [document[name] for name in self._types], {}
-        return self._decode_by_hints(document, decode_hook)
+        return self._decode_by_hints(document, decode_hook, memo)
 
     def _decode_by_hints(
-        self, document: dict[str, Any], decode_hook: DecodeHook
+        self, document: dict[str, Any], decode_hook: DecodeHook, memo: Memo | None
     ) -> tuple[list[Any], dict[str, Any]]:
         if not self._allowed_keys.issuperset(document):
             unknown = min(document.keys() - self._allowed_keys)
@@ -223,11 +202,13 @@ class Arguments(Result):
         self._resolve_late_hints()
         positional: list[Any] = []
         named: dict[str, Any] = {}
-        zones = read_header(document).zones
+        header = read_header(document)
         for name, parameter in self._parameters:
             if name in document:
-                value = decode(document[name], self._types[name], name, decode_hook)
-                value = with_zones(value, name, zones) if zones else value
+                # Any producer can write ``meta``, so it must not switch validation off.
+                meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
+                stored = Packed(document[name], meta)
+                value = codec.unpack(stored, self._types[name], name, decode_hook, memo)
             elif parameter.default is not parameter.empty:
                 value = parameter.default
             elif parameter.kind in {_VAR_POSITIONAL, _VAR_KEYWORD}:
@@ -252,78 +233,6 @@ def _with_keywords(named: dict[str, Any], name: str, keywords: dict[str, Any]) -
     return named | keywords
 
 
-def encode_custom(value: Any) -> Any:
-    """Encode a path, a pydantic model or URL, or an instance of a subclass of a string or number type.
-
-    Raises:
-        TypeError: the value is none of these, or it has a secret that pydantic would mask.
-    """
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    if hasattr(value, "unicode_string"):
-        return str(value)
-    try:
-        if not hasattr(value, "model_dump"):
-            return to_plain(value)
-    except TypeError as error:
-        raise TypeError(f"{error}; use its id, a string or a dataclass instead") from None
-    # These options make the output readable by model_validate.
-    dumped = value.model_dump(mode="json", by_alias=True, round_trip=True)
-    # A secret is masked with asterisks. An ordinary string may have asterisks too, so look for the repr of a secret.
-    if "*****" in str(dumped) and _SECRET_REPR.search(str(value.model_dump())):
-        raise TypeError(
-            "pydantic masks secrets when it serializes them; pass what its get_secret_value() returns"
-        )
-    return dumped
-
-
-def decode_custom(type_: Any, value: Any) -> Any:
-    """Decode a value that :func:`encode_custom` has encoded."""
-    if type_ is object:
-        return value
-    if hasattr(type_, "model_validate"):
-        return type_.model_validate(value)
-    if isinstance(type_, type) and issubclass(type_, PurePath) and isinstance(value, str):
-        return type_(value)
-    raise TypeError(f"a {type_} cannot be read from JSON")
-
-
-def encode(value: object, name: str, hook: EncodeHook = encode_custom) -> Any:
-    """Convert a value to JSON types: dataclasses, structs and pydantic models to dicts, paths and dates to strings.
-
-    Raises:
-        TypeError: the value cannot be encoded.
-    """
-    try:
-        return msgspec.to_builtins(value, str_keys=True, enc_hook=hook)
-    except (TypeError, ValueError) as error:
-        raise TypeError(f"{name} cannot be written as JSON: {error}") from error
-
-
-def decode(value: object, type_: Any, name: str, hook: DecodeHook = decode_custom) -> Any:
-    """Convert the output of :func:`encode` to ``type_``.
-
-    Raises:
-        TypeError: the value does not match the type.
-    """
-    try:
-        if (adapter := adapter_of(type_)) is not None:
-            return adapter.validate_json(msgspec.json.encode(value))
-        return msgspec.convert(value, type_, str_keys=True, dec_hook=hook)
-    except NameError as error:
-        raise TypeError(
-            f"{name}: {error}; import the types of fields outside of `if TYPE_CHECKING:`"
-        ) from error
-    except (TypeError, ValueError) as error:
-        raise TypeError(f"{name}: {error}") from error
-
-
-def read_result(result: object, type_: Any, zones: Zones | None) -> Any:
-    """Decode a result as ``type_``, and restore its time zones. Raise TypeError if it does not match."""
-    decoded = decode(result, type_, _RESULT)
-    return with_zones(decoded, _RESULT, zones) if zones else decoded
-
-
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
     """Refuse an object that was encoded as a string or a dict. Without its type hint, it would arrive in that form.
 
@@ -335,28 +244,6 @@ def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
             " cannot be found at run time. Import or define the type at the top of the module, not in a function nor"
             " under `if TYPE_CHECKING:`"
         )
-
-
-def _is_unchanged(original: Any, encoded: Any, decoded: Any) -> bool:
-    """Return whether a list or dict is equal in all three forms. This is a fast path around ``compare``."""
-    return type(original) in {dict, list} and bool(encoded == original) and bool(encoded == decoded)
-
-
-def check_hint(type_: Any, name: str, *, with_pydantic: bool = True) -> None:
-    """Refuse a type hint that cannot be decoded, such as ``str | UUID``, where both types are JSON strings."""
-    try:
-        if not with_pydantic or adapter_of(type_) is None:
-            msgspec.convert(None, type_)  # any value will do: msgspec checks the type first
-    except (msgspec.ValidationError, NameError):  # usable, or its class is defined later
-        return
-    except TypeError as error:
-        if not str(error).startswith("Type unions"):
-            raise TypeError(f"{name}: {error}") from None
-        _, _, union = str(error).partition(" - type ")  # "… - type `str | UUID` is not supported"
-        raise TypeError(
-            f"{name}: a worker cannot tell the types of {union.removesuffix(' is not supported')} apart when it reads JSON;"
-            " write one of them as the type hint"
-        ) from None
 
 
 def _decodable_type(hint: Any) -> Any:

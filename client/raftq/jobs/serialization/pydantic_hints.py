@@ -4,31 +4,73 @@ msgspec decodes all others. It passes each model in them to pydantic, so a model
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
-from functools import lru_cache
+from functools import lru_cache, wraps
 from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from msgspec import Struct
 
-from raftq.jobs.serialization.round_trip import MAX_CLASSES_CACHED
+from raftq.jobs.serialization.records import MAX_CLASSES_CACHED, compared_field_names
+
+T = TypeVar("T")
 
 _PACKAGES: Final = ("pydantic", "annotated_types")  # the second has pydantic's constraints
 
 
+def cached_by_hint(function: Callable[..., T]) -> Callable[..., T]:
+    """Cache a function of a type hint, unless the hint has unhashable metadata.
+
+    ``A | B`` equals ``B | A``, but their order decides which class a value gets. So it is part of the key.
+    """
+    cached = lru_cache(MAX_CLASSES_CACHED)(lambda _order, *args: function(*args))
+
+    @wraps(function)
+    def call(hint: Any, *others: object) -> T:
+        try:
+            hash(hint)
+        except TypeError:
+            return function(hint, *others)
+        return cached(_order_of(hint), hint, *others)
+
+    return call
+
+
+def _order_of(hint: Any) -> object:
+    parts = () if isinstance(hint, type) else getattr(hint, "__args__", ())
+    return tuple(map(_order_of, parts)) or hint
+
+
+@cached_by_hint
+def is_plain(hint: Any) -> bool:
+    """Return whether decoding by a hint runs no validator and fills in no default."""
+    with suppress(NameError):
+        return not any(_has_fields(it) or _needs_adapter(it) for it in _parts_of(hint, set()))
+    return False
+
+
+def _has_fields(part: Any) -> bool:
+    cls: Any = get_origin(part) or part
+    return isinstance(cls, type) and (
+        compared_field_names(cls) is not None or hasattr(cls, "_fields")
+    )
+
+
+@cached_by_hint
+def is_fully_typed(hint: Any) -> bool:
+    """Return whether pydantic validates a hint, and no part of it accepts every value."""
+    untyped = (Any, object, dict, list, tuple)
+    return adapter_of(hint) is not None and not any(it in untyped for it in _parts_of(hint, set()))
+
+
 def adapter_of(hint: Any) -> Any:
     """Return a ``TypeAdapter`` if the hint needs one, or else None. Raise TypeError if pydantic does not support it."""
-    if "pydantic" not in sys.modules:
-        return None
-    try:
-        return _adapter_of(hint)
-    except TypeError:  # its metadata may be unhashable
-        return _adapter_of.__wrapped__(hint)
+    return _adapter_of(hint) if "pydantic" in sys.modules else None
 
 
-@lru_cache(MAX_CLASSES_CACHED)
+@cached_by_hint
 def _adapter_of(hint: Any) -> Any:
     if not any(map(_needs_adapter, _parts_of(hint, set()))):
         return None

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.jobs.serialization.arguments import encode_custom
+from raftq.jobs.serialization.json_types import encode_custom
 from raftq.wire.formats import check_nesting
 from raftq.wire.journal.entries import MAX_ERROR_BYTES, MAX_PAYLOAD_NESTING, StoredError
 from raftq.worker.error_text import format_error

@@ -40,6 +40,7 @@ MAX_NOTED_NAMES: Final = 10  # of each
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
 # The header field of a fork whose journal is not complete yet: its ``forks.ForkOf``.
 FORK_OF: Final = "fork_of"
+START: Final = "start"  # the key of a workflow's arguments in ``JournalEntry.decoded``
 UNREADABLE: Final = "<unreadable>"  # stands for a value that cannot be decoded, such as 1e999
 _UID_BYTES: Final = 10
 _MAX_NUMBER: Final = 2**53
@@ -67,7 +68,7 @@ class ChildResult(Struct, omit_defaults=True):
     """The ``result`` of the commit that ends a child. ``omitted`` says why a request could not carry its value."""
 
     value: Raw = field(default_factory=lambda: Raw(b"null"))
-    zones: Any = None
+    meta: Any = None
     error: StoredError | None = None
     omitted: str = ""
     can_resume: bool = False
@@ -82,6 +83,7 @@ class UpdateReply(Struct, array_like=True, omit_defaults=True):
     state: Literal["replied", "rejected", "unanswered", "expired"]
     value: Raw = field(default_factory=lambda: Raw(b"null"))
     reason: str = ""
+    meta: Any = None
 
 
 def failed_child_refusal(id_: str, parent: str) -> str:
@@ -125,6 +127,7 @@ class Signal(_Event):
     sender: str = ""
     by: str = ""
     has_token: bool = False
+    meta: Any = None
 
     def identity(self) -> str:
         """Return what its duplicates share, or "": its name and id, and its sender if that is a token.
@@ -209,10 +212,10 @@ class CommandEvent(_Event):
 
 
 class Done(CommandEvent):
-    """The command has succeeded. ``zones`` has the time zones in its result."""
+    """The command has succeeded. ``meta`` is the ``ValueMeta`` of its result."""
 
     result: Raw = field(default_factory=lambda: Raw(b"null"))
-    zones: Any = None
+    meta: Any = None
     ran: tuple[int, int] | None = None
     """For a child, the ``began`` of its :class:`ChildResult`, and the ms from then to its end."""
 
@@ -319,6 +322,11 @@ class JournalEntry(Struct, omit_defaults=True):
     """
     replies: dict[str, UpdateReply] = field(default_factory=dict)
     """The replies to updates that this entry or an earlier one has read."""
+    decoded: dict[str, dict[str, Raw]] = field(default_factory=dict)
+    """What validation has made of values, and the defaults of new fields (``raftq.workflows.decoded``).
+
+    The keys are ``START``, the numbers of commands, and those of signals as in ``read``; and within each, paths.
+    """
     dropped: dict[str, str] = field(default_factory=dict)
     """For the first few signals in ``read`` that had another type, the error."""
     held: dict[str, bool] = field(default_factory=dict)
@@ -461,11 +469,13 @@ def _encode_values(entry: JournalEntry) -> None:
                 setattr(owner, name, Raw(msgspec.json.encode(value)))
 
     entry.waiting = entry.waiting and entry.waiting[:MAX_NOTED_RECEIVES]
+    for reply in entry.replies.values():
+        encode(reply, "meta")
     for row in entry.commands:
         encode(row, "arguments")
     for event in entry.events:
-        if isinstance(event, Done):
-            encode(event, "zones")
+        if isinstance(event, Done | Signal):
+            encode(event, "meta")
         elif isinstance(event, Failed):
             encode(event.error, "args", "fields")
         elif isinstance(event, Start):

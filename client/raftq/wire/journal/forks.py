@@ -271,7 +271,7 @@ def _kept(entries: Sequence[JournalEntry], step: int, standing: Standing) -> _Cu
 
 def later_signals(
     entries: Sequence[JournalEntry], step: int, standing: Standing
-) -> tuple[list[ReceivedSignal], list[str]]:
+) -> tuple[list[wire.Signal], list[str]]:
     """Of the signals after the fork point, return those that it gets, and the names of those that must be sent again.
 
     If one was read, no other with its name is kept: the second half of a double click would approve the fork's new work.
@@ -279,11 +279,16 @@ def later_signals(
     """
     cut = _kept(entries, step, standing)
     kept = len(SignalLog([*cut.head, *cut.tail]).signals)
-    later = SignalLog(entries).signals[kept:]
+    log = SignalLog(entries)
+    later = log.signals[kept:]
     is_full = any(isinstance(event, wire.Full) for event in _events_of(entries))
     lost = {it.name for it in later if is_full or it.state not in ("unread", "dropped")}
-    unread = [it for it in later if it.state == "unread" and it.name not in lost]
-    return [it for it in unread if not _stays_dropped(it, standing)], sorted(lost)
+    unread = [
+        event
+        for event, it in zip(log.events[kept:], later, strict=True)
+        if it.state == "unread" and it.name not in lost and not _stays_dropped(it, standing)
+    ]
+    return unread, sorted(lost)
 
 
 def _stays_dropped(signal: ReceivedSignal, standing: Standing) -> bool:
@@ -377,6 +382,31 @@ def _copy_of(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
     return [replace(entry, events=list(map(named, entry.events))) for entry in entries]
 
 
+def _later_decoded(
+    entries: Sequence[JournalEntry], cut: _Cut, kept: Sequence[JournalEntry]
+) -> list[JournalEntry]:
+    """Return entries with what the original has decided after the head about the values that the fork keeps.
+
+    ``kept`` is the cut without its dropped signals, so the others may have new numbers.
+    """
+    owners, old, new = {wire.START: wire.START}, Counter[str](), Counter[str]()
+    for event, own in zip(_events_of([*cut.head, *cut.tail]), _events_of(kept), strict=True):
+        if isinstance(event, wire.Done):
+            owners[str(event.number)] = str(event.number)
+        elif isinstance(event, wire.Signal):
+            old[event.name] += 1
+        if isinstance(own, wire.Signal):
+            new[own.name] += 1
+            owners[f"{old[own.name]} {own.name}"] = f"{new[own.name]} {own.name}"
+    # At the first step, the head is no entry of the original.
+    later = entries[len(cut.head) if cut.head[0].events else 0 :]
+    decoded = (
+        {owners[owner]: items for owner, items in entry.decoded.items() if owner in owners}
+        for entry in later
+    )
+    return [JournalEntry(cut.time, decoded=items) for items in decoded if items]
+
+
 def resumed_journal(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
     """Return the journal of the child that continues the failed child ``id_``."""
     return _without_dropped(_Cut(_copy_of(entries, id_), [], 0, is_early=False), entries, "ended")
@@ -395,10 +425,7 @@ def forked_journal(
 ) -> list[JournalEntry]:
     """Return the journal of the fork ``fork_id``, at a step that has no :func:`obstacle`."""
     id_, step, standing = origin
-    unread = [
-        wire.Signal(it.name, it.value, it.id, it.sender, it.by, it.has_token)
-        for it in later_signals(entries, step, standing)[0]
-    ]
+    unread, _ = later_signals(entries, step, standing)
     if not _has_started(entries):  # a restart may have carried answers
         carried = [it for it in _events_of(entries) if isinstance(it, wire.Seen | wire.Asked)]
         return [JournalEntry(entries[-1].time, [event]) for event in (*unread, *carried)]
@@ -407,8 +434,10 @@ def forked_journal(
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
     redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
+    kept = _without_dropped(cut, entries, standing)
     return [
-        *_without_dropped(cut, entries, standing),
+        *kept,
+        *_later_decoded(entries, cut, kept),
         *[JournalEntry(cut.time, [signal]) for signal in unread],
         JournalEntry(cut.time, [redo]),
     ]

@@ -6,9 +6,10 @@ an entry's metadata can name one by its number: "2 paid" is the second with that
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final, Literal, TypeAlias
 
-from msgspec import Raw, Struct
+from msgspec import MsgspecError, Raw, Struct, field, json
 from msgspec.structs import replace
 
 from raftq.wire.journal.entries import JournalEntry, Seen, Signal, UpdateReply
@@ -65,11 +66,36 @@ def may_be_awaited(signal: ReceivedSignal) -> bool:
     return bool(signal.id) and not signal.id.startswith(UNAWAITED)
 
 
+class _Envelope(Struct, forbid_unknown_fields=True):
+    """The value of an inbox message for a signal with a ``meta``."""
+
+    meta: Any = field(name="#meta")
+    value: Raw
+
+
+_ENVELOPE_START: Final = b'{"#meta":'
+
+
+def _may_be_envelope(value: Raw) -> bool:
+    return bytes(memoryview(value)[: len(_ENVELOPE_START)]) == _ENVELOPE_START
+
+
+def message_value(value: Raw, meta: object) -> Raw:
+    """Return the value of the inbox message for a signal: its own, unless that would lose ``meta`` or be misread."""
+    is_plain = not (meta or _may_be_envelope(value))
+    return value if is_plain else Raw(json.encode(_Envelope(meta or None, value)))
+
+
 def event_of(record: LogRecord) -> Signal:
     """Return the event for a signal in an inbox."""
     value = record.value or Raw(b"null")
     has_token = record.reason_code == FROM_TOKEN
-    return Signal(record.name, value, record.id, record.sender, record.text, has_token)
+    event = Signal(record.name, value, record.id, record.sender, record.text, has_token)
+    if _may_be_envelope(event.value):
+        with suppress(MsgspecError, RecursionError):  # a plain post can have any value
+            envelope = json.decode(event.value, type=_Envelope)
+            event.value, event.meta = envelope.value, envelope.meta
+    return event
 
 
 def received(event: Signal, at: int) -> ReceivedSignal:
@@ -96,6 +122,10 @@ class SignalLog:
         self._only = {signal.identity(): signal for signal in only}
         self._names = {signal.name for signal in self._only.values()}
         self.signals: list[ReceivedSignal] = []
+        self.events: list[Signal] = []
+        """The event of each of ``signals``."""
+        self.reply_metas: dict[tuple[str, str, str], Any] = {}
+        """By the name, the id and the sender of a signal."""
         self.by_identity: dict[str, ReceivedSignal] = {}
         """With ``only``, it has those signals even if they were read before the last restart."""
         self.digests: dict[str, str] = {}
@@ -135,6 +165,7 @@ class SignalLog:
             signal = self.by_number.get(number)
             if signal and (reply.state != "unanswered" or signal.state == "pending"):
                 _answer(signal, reply)
+                self.reply_metas[signal.name, signal.id, signal.sender] = reply.meta
 
     def _add_seen(self, seen: Seen) -> None:
         self.carried_ids += len(seen.ids)
@@ -151,6 +182,7 @@ class SignalLog:
                 signal.state, signal.reason = "dropped", _BEFORE_RESTART
             elif at < len(seen.replies) and (reply := seen.replies[at]):
                 _answer(signal, reply)
+                self.reply_metas[signal.name, signal.id, signal.sender] = reply.meta
 
     def _mark(self, number: str, state: SignalState, reason: str = "") -> None:
         """After a requeue, an entry repeats earlier metadata, which must not take an answer back."""
@@ -170,9 +202,10 @@ class SignalLog:
             if identity not in only:
                 return False
             # A ``Raw`` would keep the text of its whole entry.
-            self.digests[identity], event = event.digest(), replace(event, value=Raw())
+            self.digests[identity], event = event.digest(), replace(event, value=Raw(), meta=None)
         signal = received(event, at)
         self.signals.append(signal)
+        self.events.append(event)
         self.by_number[f"{self._counts[event.name]} {event.name}"] = signal
         if identity:
             self.by_identity[identity] = signal

@@ -38,6 +38,7 @@ from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, St
 from raftq_cluster.service.jobs.rules import Plan
 from raftq_cluster.service.names import check_claimant, check_ids, check_key, check_queue
 from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.jobs import argument_jobs
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 MAX_TRIES: Final = 20  # for a task that keeps changing
@@ -425,7 +426,23 @@ class _Requeue(_Action):
             with_value = await self._read("tasks", wire.TasksRequest(id=[task.id]))
             # If it has changed meanwhile, the old version makes the modification fail.
             task = replace(task, value=next((it.value for it in with_value.tasks), UNSET))
+            if gone := await self._missing_argument(task):
+                why = f"its argument, the job {gone}, is no longer kept. Enqueue both again"
+                return rules.refused(task.id, f"the job {task.id} cannot be requeued: {why}")
         return rules.requeue(task, self._request)
+
+    async def _missing_argument(self, task: wire.Task) -> str:
+        """Return the id of a job whose result the task needs, and which is gone; or ""."""
+        if not (ids := argument_jobs(task.value or b"")[: api.MAX_IDS]):
+            return ""
+        query = wire.TasksRequest(id=ids, limit=api.MAX_IDS, omit_values=True)
+        try:
+            found = {it.id for it in (await self._read("tasks", query)).tasks}
+        except Refusal as refusal:  # any producer can write the ids
+            if refusal.code not in ("invalid", "too_large"):
+                raise
+            found = set()
+        return next((id_ for id_ in ids if id_ not in found), "")
 
     def _result(self, step: _Step, after: wire.Task | None) -> api.ActionResult:
         return api.ActionResult(id=step.name if after is None else after.id, outcome="requeued")

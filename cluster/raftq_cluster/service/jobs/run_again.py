@@ -69,8 +69,14 @@ async def _modification(call: Call, client: ServiceApi, id_: str) -> wire.Modify
         schedule = _schedule_of(task)
         if schedule.last_job and not schedule.overlap:
             last = wire.TasksRequest(queue=schedule.queue, id=[schedule.last_job], omit_values=True)
-            if (await ask("tasks", last)).tasks:
-                raise Refusal("invalid", f"the last run, {schedule.last_job}, has not ended")
+            others = wire.TasksRequest(queue=schedule.queue, limit=api.MAX_SEARCHED_RUNS)
+            runs = (await ask("tasks", last)).tasks or [
+                it
+                for it in (await ask("tasks", others)).tasks
+                if (it.headers or {}).get(api.SCHEDULE_HEADER) == task.id
+            ]
+            if runs:
+                raise Refusal("invalid", f"the last run, {runs[0].id}, has not ended")
         return _run_of(task, schedule, client.new_id())
     if task is not None and is_done_queue(task.queue):
         insert = await compute(client, len(task.value or b""), lambda: _like_task(task))
@@ -105,8 +111,8 @@ def _like_task(task: wire.Task) -> wire.Insert:
     if header := fields_of(arguments.pop(HEADER, b"")):
         if "jobs" in header:
             raise _cannot_run(task.id, _HAS_JOBS)
-        zones = {HEADER: {"zones": header["zones"]}} if "zones" in header else {}
-        insert.value = Raw(json.encode(arguments | zones))
+        meta = {HEADER: {"meta": header["meta"]}} if "meta" in header else {}
+        insert.value = Raw(json.encode(arguments | meta))
     if task.key and not task.replaced:
         insert.key, insert.if_key_exists = task.key, "replace"
     return insert
@@ -138,6 +144,7 @@ def _run_of(task: wire.Task, schedule: api.ScheduledJob, id_: str) -> wire.Modif
         id=id_,
         value=fields.get("arguments", Raw(b"{}")),
         expires_ms=schedule.expires_ms or UNSET,
+        headers={} if schedule.overlap else {api.SCHEDULE_HEADER: task.id},
     )
     value = Raw(json.encode({**fields, "last_job": id_}))
     change = wire.Change(id=task.id, version=task.version, value=value)

@@ -19,7 +19,7 @@ from raftq_cluster.service.refusals import Refusal
 ENDED_STATES: Final = ("failed", "finished", "cancelled")
 _OUTCOME_FIELDS: Final = (
     "result",
-    "result_zones",
+    "result_meta",
     "progress",
     "runs",
     "incompatible_since",
@@ -95,6 +95,14 @@ def _split(value: bytes) -> tuple[dict[str, Raw], dict[str, Raw]]:
     """Return the arguments and the header in the JSON value of a job."""
     arguments = fields_of(value)
     return arguments, fields_of(bytes(arguments.pop(HEADER, b"")))
+
+
+def argument_jobs(value: bytes | Raw) -> list[str]:
+    """Return the ids of the jobs among the arguments in a job's value. An invalid header names none."""
+    try:
+        return json.decode(fields_of(fields_of(value).get(HEADER, b""))["jobs"], type=list[wire.Id])
+    except (KeyError, MsgspecError, RecursionError):
+        return []
 
 
 def fields_of(text: bytes | Raw) -> dict[str, Raw]:

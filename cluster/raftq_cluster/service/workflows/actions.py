@@ -21,9 +21,10 @@ from raftq.wire import documents as wire
 from raftq.wire import workflows as api
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
-from raftq.wire.job_header import HEADER, ZONES
+from raftq.wire.job_header import HEADER, META
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_JOURNAL_BYTES, Waits, valid_entries
 from raftq.wire.journal.forks import ForkOf
+from raftq.wire.journal.signals import message_value
 from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq_cluster.core import permissions
@@ -59,7 +60,7 @@ Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int
 
 MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
 _ID_BYTES: Final = 10
-_START_HEADER: Final = {ZONES, "traceparent", "tracestate"}  # the fields that a start can set
+_START_HEADER: Final = {META, "traceparent", "tracestate"}  # the fields that a start can set
 _MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
 # Of a journal. Workers stay below these, also with their reserve for compensations.
@@ -257,12 +258,13 @@ def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflow
 def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Format) -> Operation:
     """Build the post that delivers a signal, and the insert for its ``start``. Raises as :func:`start_of`."""
     _check_selection(document)
+    meta = _json(document.meta, "meta") if document.meta else None
     post = wire.Post(
         id=document.id or UNSET,
         queue=document.workflow or UNSET,
         key=document.key,
         name=document.name,
-        value=_json(document.value, "value"),
+        value=message_value(_json(document.value, "value"), meta),
         signal_id=document.signal_id or document.idempotency_key,
         by=document.by,
     )

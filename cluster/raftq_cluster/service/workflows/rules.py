@@ -40,7 +40,7 @@ from raftq_cluster.service.workflows.status import ended_text, status_text
 _JSON_FIELDS: Final = ("arguments", "progress", "reply", "result", "types", "value")
 _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
 _FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
-_FORKED_FIELDS: Final = ("zones", "jobs")  # of the header
+_FORKED_FIELDS: Final = ("meta", "validated", "jobs")  # of the header
 _decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
 
 T = TypeVar("T")
@@ -262,6 +262,7 @@ def succession(
         if_key_exists="fail",
         group=old.group or "",
         priority=old.priority,
+        headers=old.headers or {},
     )
     return wire.ModifyRequest(changes=[retire], inserts=[insert], appends=appends)
 

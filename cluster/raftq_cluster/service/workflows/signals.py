@@ -46,6 +46,7 @@ class _Delivery(NamedTuple):
     reason: str
     reply: Raw | None = None
     successor: str = ""  # the fork that may have a signal which this workflow has dropped
+    reply_meta: object = None
 
 
 async def send_and_wait(
@@ -68,7 +69,7 @@ async def send_and_wait(
                     posted, id=delivery.successor, accepted=False, reason=delivery.reason
                 )
                 index, delivery = await _wait(call, client, _Sender(event, elsewhere), deadline_s)
-            state, reason, reply, *_ = delivery
+            state, reason, reply, _, reply_meta = delivery
             if reply is not None:
                 posted.reply = await compute(
                     client, len(reply), lambda: value_from_json(bytes(readable(reply)), fmt)
@@ -82,6 +83,7 @@ async def send_and_wait(
         reason=reason or UNSET,
         state=state,
         signal_id=signal_id,
+        reply_meta=value_from_json(json.encode(reply_meta), fmt) if reply_meta else UNSET,
     )
 
 
@@ -136,7 +138,8 @@ class _Sender:
             return _Delivery("unknown", _FORGOTTEN)
         if signal.state == "unread" and can_requeue:
             return _Delivery("stalled", signal.reason)
-        return _Delivery(signal.state, signal.reason, signal.reply)
+        meta = log.reply_metas.get((signal.name, signal.id, signal.sender))
+        return _Delivery(signal.state, signal.reason, signal.reply, reply_meta=meta)
 
 
 async def _wait(

@@ -627,8 +627,8 @@ BEGIN
     IF NOT v_may_change AND (
         queue LIKE ANY (ARRAY['%/done/gc=0', '%/schedules'])
         OR CASE WHEN strpos(json_text, '"#"') > 0 THEN raftq.has_header_field(json_text, ARRAY[
-            'crashes', 'fork_of', 'incompatible_since', 'progress', 'result', 'result_zones',
-            'runs', 'successor'])
+            'crashes', 'fork_of', 'incompatible_since', 'progress', 'result', 'result_meta',
+            'runs', 'successor', 'validated'])
         END
     ) THEN
         RAISE EXCEPTION 'raftq: role % needs may_change to insert this task into queue %', caller, queue

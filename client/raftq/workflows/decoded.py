@@ -1,0 +1,81 @@
+"""What decoding a journal's values has decided, so that each replay gets the same ones. Pure.
+
+The journal has a producer's JSON as it was sent, and older results without the fields of a later release. The outcome
+of their validation, and the defaults of such fields, are stored in ``JournalEntry.decoded`` before any work that may
+depend on them begins. :mod:`raftq.jobs.serialization.codec` makes and reads the items.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from raftq.errors import RaftqError
+from raftq.wire.journal.entries import Event
+from raftq.workflows.values import to_raw
+
+# Of an entry's items and events together. The rest of a value's size limit is for its commands and replies.
+MAX_ENTRY_BYTES: Final = 600 * 1024
+
+_Items = dict[tuple[str, str], Raw]  # by owner and path
+
+
+class Decoded:
+    """The items of one journal."""
+
+    def __init__(self) -> None:
+        self.unstored: _Items = {}
+        self._stored: _Items = {}
+
+    def memo(self, owner: str, prefix: str = "") -> "OwnMemo":
+        """Return the memo for the values of the start, of a command or of a signal."""
+        return OwnMemo(self, owner, prefix)
+
+    def get(self, key: tuple[str, str]) -> Any:
+        """Return a copy of an item, or None."""
+        text = self.unstored.get(key) or self._stored.get(key)
+        return None if text is None else msgspec.json.decode(text)
+
+    def note_stored(self, items: Mapping[str, Mapping[str, Raw]]) -> None:
+        for owner, by_path in items.items():
+            for path, text in by_path.items():
+                self._stored[owner, path] = text
+                self.unstored.pop((owner, path), None)
+
+    def for_entry(self, events: Sequence[Event]) -> dict[str, dict[str, Raw]]:
+        """Return the unstored items that fit into an entry with these events."""
+        items: dict[str, dict[str, Raw]] = {}
+        for owner, path in self._fitting(events):
+            items.setdefault(owner, {})[path] = self.unstored[owner, path]
+        return items
+
+    def fit(self, events: Sequence[Event]) -> bool:
+        """Return whether an entry with these events has room for all unstored items."""
+        return not self.unstored or len(list(self._fitting(events))) == len(self.unstored)
+
+    def _fitting(self, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
+        """The newest come first, because those of the entry's own events may not be valid any more after a crash."""
+        room_bytes = MAX_ENTRY_BYTES - len(msgspec.json.encode(events)) if self.unstored else 0
+        for key, text in reversed(self.unstored.items()):
+            room_bytes -= len(msgspec.json.encode(key)) + len(text)
+            if room_bytes < 0:
+                return
+            yield key
+
+
+class OwnMemo(NamedTuple):
+    """The :class:`~raftq.jobs.serialization.codec.Memo` of one event."""
+
+    decoded: Decoded
+    owner: str
+    prefix: str
+
+    def get(self, path: str) -> Any:
+        return self.decoded.get((self.owner, self.prefix + path))
+
+    def put(self, path: str, item: Any) -> None:
+        with suppress(RaftqError):  # it is too large, so each replay decodes it again
+            to_raw([path, item])
+            self.decoded.unstored[self.owner, self.prefix + path] = to_raw(item)
