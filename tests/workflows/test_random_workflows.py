@@ -9,7 +9,7 @@ import pytest
 from raftq.wire.journal import forks
 from raftq.workflows import compatibility, fork_point
 from tests.support.mutation import mutate
-from tests.workflows import answers, incidents, operators, properties, residency, streams
+from tests.workflows import answers, incidents, operators, properties, residency, streams, values
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
@@ -34,6 +34,10 @@ def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
 def test_updates_of_random_workflows_keep_their_answers_under_faults():
     seen = {what for seed in range(8) for what in properties.check_updates(seed)}
     assert {f"signals {it}" for it in ("replied", "rejected", "dropped")} <= seen
+
+
+def test_validating_models_of_random_workflows_stay_the_same():
+    assert sum(values.check_values(seed)["parcels of two releases"] for seed in range(8))
 
 
 @pytest.mark.parametrize("seed", range(12))
