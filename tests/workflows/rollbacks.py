@@ -64,7 +64,8 @@ class ForkedRun(Run):
             task = await self.client.task(id_)
             if task.queue != QUEUE:
                 break
-            if task.reason_code == "incompatible" and not self.forks and len(self._deployed) == 1:
+            is_stuck = task.reason_code == "incompatible" and task.state != "running"
+            if is_stuck and not self.forks and len(self._deployed) == 1:
                 id_ = await self._fork(task)
         await self._until_end(id_)
 
@@ -74,7 +75,7 @@ class ForkedRun(Run):
         await self.clock.sleep(0.2)
         task = await self.client.task(task.id)
         advice = re.findall(r"raftq fork \S+ --step (\d+)$", task.err)
-        if not advice or task.claimant or self._deployed is not deployed:
+        if not advice or task.state == "running" or self._deployed is not deployed:
             return task.id
         id_, self.forks = await self.client.fork_workflow(task.id, int(advice[0])), 1
         await self.clock.sleep(0.2)
