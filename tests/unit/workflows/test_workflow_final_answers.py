@@ -2,6 +2,8 @@
 
 import asyncio
 
+import msgspec
+import pydantic
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
 from tests.unit.workflows.test_workflow_forks import Shop, run
@@ -180,6 +182,39 @@ def test_update_with_an_equal_value_gets_the_stored_reply(jobs, echo, restarts):
         raftq.SignalConflict, match="another value, which the workflow has received"
     ):
         handle.update(number, [2.5, 1.0], id="a")
+
+
+class Labels(pydantic.BaseModel):
+    items: set[int] = pydantic.Field(alias="Items")
+    order: list[int]
+
+
+class Renamed(msgspec.Struct, rename="upper"):
+    items: frozenset[int]
+
+
+@pytest.mark.parametrize(
+    ("hint", "make"),
+    [
+        (set[int], set),
+        (dict[int, list[set[int]]], lambda it: {1: [set(it)]}),
+        (set[frozenset[int]], lambda it: {frozenset(it)}),
+        (Labels, lambda it: Labels(Items=it, order=[2, 1])),
+        (pydantic.RootModel[set[int]], pydantic.RootModel[set[int]]),
+        (Renamed, lambda it: Renamed(frozenset(it))),
+    ],
+)
+def test_update_with_an_equal_set_gets_the_stored_reply(app, jobs, hint, make):
+    tags = raftq.Signal("tags", hint, reply=bool)
+
+    @app.workflow
+    async def order(flow) -> None:
+        request = await flow.receive(tags)
+        request.reply(request.value == make([0, 8]))
+
+    handle = order.enqueue()
+    # The two collide in a hash table, so their order is that of their insertion.
+    assert [handle.update(tags, make(it), id="a") for it in ([0, 8], [8, 0])] == [True, True]
 
 
 def test_reused_id_says_what_became_of_the_first_request(app, jobs, echo):
