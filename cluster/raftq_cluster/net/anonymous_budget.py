@@ -106,25 +106,26 @@ class Gate(asyncio.BufferedProtocol):
         self._is_writable = True
         self._is_queued = False
         self._is_removed = False
+        self._is_lost = False
 
     async def start_tls(
         self, factory: Callable[[], asyncio.BaseProtocol], context: ssl.SSLContext, **options: Any
     ) -> None:
         """Do the server's side of the handshake, and create the protocol. Raises ``OSError``."""
-        if self._socket.is_closing():
+        if self._is_closed:
             return
         self._budget.allow_handshake()
         self._loop.call_soon(self._wrap_tls)  # when ``start_tls`` has taken over the socket
         transport = await self._loop.start_tls(
             self._socket, _Decrypted(self), context, server_side=True, **options
         )
-        if transport is not None and not self._socket.is_closing():
+        if transport is not None and not self._is_closed:
             self._transport, self._protocol = transport, factory()
             self._protocol.connection_made(transport)
             self._queue()
 
     def _wrap_tls(self) -> None:
-        if not self._socket.is_closing():
+        if not self._is_closed:
             self._tls = self._socket.get_protocol()
             self._socket.set_protocol(self)
 
@@ -155,6 +156,7 @@ class Gate(asyncio.BufferedProtocol):
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._is_lost = True
         if (inner := self._tls or self._protocol) is not None:
             inner.connection_lost(exc)
         # Break the reference cycle with TLS, which has large buffers.
@@ -182,6 +184,11 @@ class Gate(asyncio.BufferedProtocol):
     # --- turns --------------------------------------------------------------------------------
 
     @property
+    def _is_closed(self) -> bool:
+        # After a failed write, uvloop closes a transport without saying so in ``is_closing``.
+        return self._is_lost or self._socket.is_closing()
+
+    @property
     def _is_anonymous(self) -> bool:
         return self._protocol is None or getattr(self._protocol, "is_anonymous", False)
 
@@ -201,7 +208,7 @@ class Gate(asyncio.BufferedProtocol):
             self._budget.schedule(client, self._take_turn)
 
     def _take_turn(self) -> None:
-        if self._is_removed or self._socket.is_closing():
+        if self._is_removed or self._is_closed:
             return
         if self._is_anonymous and self._is_backed_up():
             self._loop.call_later(PAUSED_POLL_S, self._retry)
@@ -234,7 +241,7 @@ class Gate(asyncio.BufferedProtocol):
 
     def _pass_on(self, until_s: float) -> None:
         """Pass on pieces, until none is left, the client has authenticated, or the CPU clock reaches ``until_s``."""
-        while not self._socket.is_closing():
+        while not self._is_closed:
             if self._plaintext and self._is_open:
                 if not self._is_anonymous:
                     return
@@ -264,7 +271,7 @@ class Gate(asyncio.BufferedProtocol):
             self._transport.set_protocol(own)
 
     def _pass_on_eof(self) -> None:
-        if self._has_eof and not self._socket.is_closing():
+        if self._has_eof and not self._is_closed:
             self._is_removed = True
             if not (self._tls or self._protocol).eof_received():
                 self._socket.close()
@@ -284,14 +291,17 @@ class Gate(asyncio.BufferedProtocol):
             self._resume()
 
     def _pause(self) -> None:
-        if not (self._has_eof or self._socket.is_closing()) and self._socket.is_reading():
+        if not (self._has_eof or self._is_closed) and self._socket.is_reading():
             self._has_paused = True
             self._socket.pause_reading()
 
     def _resume(self) -> None:
         if self._has_paused and not self._has_eof:
             self._has_paused = False
-            self._socket.resume_reading()
+            try:
+                self._socket.resume_reading()
+            except RuntimeError:  # uvloop has closed it, and is about to call ``connection_lost``
+                self._is_lost = True
 
 
 class _Decrypted(asyncio.Protocol):

@@ -88,13 +88,14 @@ class Locator:
         to_change: Collection[str],
         awaited: Collection[str],
         holder: str,
-        grants: Grants | None,
+        header: op.RequestHeader,
     ) -> Located:
         """Find the tasks that an operation changes, and those that it makes other tasks wait for (``after``).
 
         Raises:
             Refusal: two shards have the same id, or a shard that is needed is unavailable.
         """
+        grants = header.grants
         guesses = {id_: self.shard_to_read(id_, grants) for id_ in awaited}
         guesses |= {id_: self.shard_to_change(id_, holder, grants) for id_ in to_change}
         task_shards = {id_: shard for id_, shard in guesses.items() if shard}
@@ -104,7 +105,7 @@ class Locator:
         # An awaited task that is overlooked counts as ended, and its dependent would start early.
         is_lax = not awaited
         found, all_responded = await self._query_all_shards(
-            sought, grants, stale=is_lax, is_partial=is_lax
+            sought, header, stale=is_lax, is_partial=is_lax
         )
         missing = tuple(id_ for id_ in sought if id_ not in found)
         if missing and all_responded and is_lax:
@@ -115,22 +116,23 @@ class Locator:
             )
             if all_responded:
                 new, all_responded = await self._query_all_shards(
-                    missing, grants, stale=False, is_partial=True
+                    missing, header, stale=False, is_partial=True
                 )
                 found |= new
         task_shards |= {id_: _choose(id_, claimants, holder) for id_, claimants in found.items()}
         return Located(task_shards, set() if all_responded else set(sought).difference(found))
 
     async def _query_all_shards(
-        self, ids: tuple[str, ...], grants: Grants | None, *, stale: bool, is_partial: bool
+        self, ids: tuple[str, ...], header: op.RequestHeader, *, stale: bool, is_partial: bool
     ) -> tuple[dict[str, dict[str, str]], bool]:
         """Return the claimant of each id in each shard that has it, and whether all shards have responded.
 
         With ``is_partial``, shards that are unavailable are skipped. Otherwise their refusal is raised.
         """
-        query = queries.Tasks("", "", ids, len(ids), omit_values=True)
+        query, grants = queries.Tasks("", "", ids, len(ids), omit_values=True), header.grants
         reads = {
-            name: self._shard(name).read(query, stale=stale) for name in self.owners.file.shards
+            name: self._shard(name).read(query, stale=stale, tenant=header.token)
+            for name in self.owners.file.shards
         }
         responses = await gather_responses(reads, is_partial=is_partial)
         found = defaultdict[str, dict[str, str]](dict)

@@ -9,15 +9,18 @@ from datetime import UTC, datetime
 from pathlib import Path
 from time import thread_time
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 import uvloop
 from h2.connection import H2Connection
+from structlog.testing import capture_logs
 from tests.support.auth.tokens import Tokens
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.http_node import request
 
 from raftq.cli.certificates import CertificateAuthority
+from raftq_cluster.net.anonymous_budget import AnonymousBudget, Gate
 from raftq_cluster.servers.tls import TlsFiles, context_of
 
 MAX_WAIT_S: Final = 0.1  # of CPU time, in which the node and the test's clients both count
@@ -152,3 +155,20 @@ def test_gate_passes_on_end_of_stream_after_the_requests(
             writer.close()
 
     runner.run(scenario())
+
+
+@pytest.mark.asyncio
+async def test_gate_forgets_connection_that_is_reset_while_it_waits() -> None:
+    """Seen with uvloop 0.24: after a reset, ``resume_reading`` raises although ``is_closing`` returns False."""
+    transport, protocol = Mock(), Mock()
+    transport.get_extra_info.return_value = None
+    transport.is_closing.return_value = False
+    transport.resume_reading.side_effect = RuntimeError("the handler is closed")
+    gate = Gate(AnonymousBudget(), protocol)
+    gate.connection_made(transport)
+    gate.buffer_updated(1)
+    with capture_logs() as logs:
+        await asyncio.sleep(0)
+    assert transport.resume_reading.called
+    assert not logs
+    assert not protocol.data_received.called

@@ -8,6 +8,7 @@ from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.access.authorization import AuthorizedService
+from raftq_cluster.service.service import MAX_QUICK_READ_IDS
 
 pytestmark = pytest.mark.asyncio
 
@@ -67,3 +68,14 @@ async def test_workflow_list_omits_workflows_of_other_teams(grant):
         task = await operator.put("/mail/letter", {})
         listed = await client_of(with_token(shards["main"], grant)).workflows()
         assert [workflow.id for workflow in listed] == [task.id]
+
+
+async def test_search_for_tasks_takes_the_turns_of_its_token():
+    """Otherwise one team's requests with many unknown ids would delay those of all others."""
+    async with joined_shards(mail="mail") as shards:
+        client = client_of(with_token(shards["main"], "all:/blog/*"))
+        with pytest.raises(raftq.DependencyError):
+            await client.modify(
+                depends=[raftq.Target(str(it), 0) for it in range(MAX_QUICK_READ_IDS + 1)]
+            )
+        assert all("all:/blog/" in shards[it].quotas.slow_reads for it in ("main", "mail"))
