@@ -219,11 +219,16 @@ def _default(memo: Memo | None, path: str, hint: Any, make: Callable[[], Any]) -
     return value
 
 
+def _has_wrong_type(cause: BaseException | None) -> bool:
+    """Return whether a validator has raised TypeError, by which it says that other code may accept the value."""
+    return cause is not None and (isinstance(cause, TypeError) or _has_wrong_type(cause.__cause__))
+
+
 def _validate(stored: Packed, hint: Any, name: str, hook: DecodeHook) -> Any:
     try:
         value = decode(stored.json, hint, name, hook)
     except TypeError as error:
-        if not is_plain(hint):
+        if not (is_plain(hint) or _has_wrong_type(error.__cause__)):
             with suppress(*_MISFITS):
                 Rebuilder(hook, partial(_default, None)).build(stored.json, hint, name)
                 error = InvalidValue(*error.args)
