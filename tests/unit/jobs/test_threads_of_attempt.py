@@ -1,6 +1,7 @@
 """A retry never overlaps with a thread that has outlived its attempt, whichever library started it."""
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -88,7 +89,7 @@ async def test_worker_holds_job_until_its_threads_have_ended(
     async def pay_async() -> None:
         await pay(card)
 
-    function = pay_async if asyncio.iscoroutinefunction(pay) else lambda: pay(card)
+    function = pay_async if inspect.iscoroutinefunction(pay) else lambda: pay(card)
     job = app.job(name="pay", timeout="1s", attempts=2, backoff="1h")(function)
     worker = app.worker(client=client)
     async with serving(worker):
