@@ -206,6 +206,8 @@ class RaftqBackend(BaseTaskBackend):
         waiting = enqueuing.open_transactions()
         if not self.options.get("enqueue_on_commit", True):
             waiting &= {database}
+        if runner := inline_runner(self.app):  # it does not use the database
+            database, waiting = None, set() if database in waiting else waiting
         if database and not waiting and connections[database].get_autocommit():
             with transaction.atomic(database):  # so that the signal precedes the task's start
                 return self.enqueue(task, args, kwargs)
@@ -226,7 +228,7 @@ class RaftqBackend(BaseTaskBackend):
             announce()
         elif is_heard and not database and current_batch.get() is None:
             enqueuing.store_and_announce(self.app.client, insert, store, announce)
-            if runner := inline_runner(self.app):
+            if runner:
                 runner.run_ready()
         else:
             store(insert)

@@ -445,3 +445,14 @@ def test_enqueue_stops_delaying_tasks_that_it_may_not_release(
     jobs.advance("1m")
     assert len(seen) == 2
     assert "task_enqueued can come after task_started" in caplog.text
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_inline_task_does_not_wait_for_transaction_that_it_would_join(
+    signals: list[Any], monkeypatch: pytest.MonkeyPatch, in_transaction: bool
+) -> None:
+    monkeypatch.setitem(task_backends["default"].options, "database", "default")
+    atomic = transaction.atomic() if in_transaction else nullcontext()
+    with task_backends["default"].app.inline(), atomic:
+        assert echo.get_result(echo.enqueue().id).status == TaskResultStatus.SUCCESSFUL
+    assert [name for name, _, _ in signals] == ["enqueued", "started", "finished"]
