@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import anyio.to_thread
@@ -22,11 +22,18 @@ class Card:
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.pool = pool
         self.charges = 0
+        self.is_polled = False
         self.may_end = threading.Event()
 
     def charge(self) -> None:
         self.charges += 1
         self.may_end.wait(WAIT_TIMEOUT_S)
+
+    def poll(self) -> None:
+        """Wait without a lock, which an interruption could leave locked."""
+        self.is_polled = True
+        while not self.may_end.is_set():
+            pass
 
 
 @pytest.fixture
@@ -66,16 +73,13 @@ async def with_own_timeout(card: Card) -> None:
 
 
 def polling_own_pool(card: Card) -> None:
-    future = card.pool.submit(card.charge)
-    while not wait([future], 0.001).done:
-        pass
+    card.pool.submit(card.charge)
+    card.poll()
 
 
 def polling_own_thread(card: Card) -> None:
-    thread = threading.Thread(target=card.charge)
-    thread.start()
-    while not card.may_end.wait(0.001):
-        pass
+    threading.Thread(target=card.charge).start()
+    card.poll()
 
 
 @pytest.mark.parametrize(
@@ -94,7 +98,7 @@ async def test_worker_holds_job_until_its_threads_have_ended(
     worker = app.worker(client=client)
     async with serving(worker):
         handle = await job.aenqueue()
-        await until(lambda: card.charges)
+        await until(lambda: card.charges and (function is pay_async or card.is_polled))
         await clock.advance(2_000)
         await handle.astatus()
         await settle()
