@@ -67,9 +67,8 @@ def referred_job(
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
     header = decode_header(ended[document[JOB]])
-    if (
-        owner is not None and spec_of(owner).config.is_external
-    ):  # no deploy would repair its wrong result
+    # No deploy would repair the wrong result of an external job.
+    if owner is not None and spec_of(owner).config.is_external:
         try:
             spec_of(owner).arguments.decode_result(header.result, header.result_meta, memo)
         except TypeError as error:

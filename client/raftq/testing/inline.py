@@ -134,10 +134,9 @@ class InlineJobs(InMemoryApp):
             queues = [function.queue for _, function in runnable]
             worker = Worker(client, *queues, clock=SYSTEM_CLOCK)
             for app, function in runnable:
+                config = spec_of(function).config
                 # Without a limit on attempts, the backoff is what ends the retries.
-                backoff_s = (
-                    0 if spec_of(function).config.attempts else spec_of(function).config.backoff_s
-                )
+                backoff_s = 0 if config.attempts else config.backoff_s
                 handle_jobs(worker, function, self._handler(app, function, calls), backoff_s)
             async with self._serving(worker) as serving:
                 idle = asyncio.create_task(self._wait_until_idle(client, worker))
