@@ -11,13 +11,12 @@ This module is independent of the application protocol. A protocol says with ``i
 """
 
 import asyncio
+import logging
 import ssl
 from collections import deque
 from collections.abc import Callable, Hashable
 from time import thread_time
 from typing import Any, Final
-
-import structlog
 
 from raftq_cluster.net.pending_connections import network_of
 
@@ -35,7 +34,7 @@ PIECE_BYTES: Final = 256
 COUNTED_READS: Final = 4
 PAUSED_POLL_S: Final = 0.05  # how often a gate checks whether its protocol reads again
 
-_log = structlog.get_logger(__name__)
+_log = logging.getLogger(__name__)  # raftq.testing imports this module, perhaps without structlog
 
 
 class AnonymousBudget:
