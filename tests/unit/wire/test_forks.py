@@ -8,6 +8,7 @@ from raftq.wire.journal import forks
 from raftq.wire.journal.entries import (
     Cancel,
     Done,
+    Duplicate,
     Failed,
     Forked,
     Full,
@@ -195,6 +196,32 @@ def test_lost_answers_names_the_first_ten():
     entries[1].replies = {f"{n} go": UpdateReply("replied") for n in range(1, 13)}
     assert forks.lost_answers(entries, 1) == ", ".join(["go"] * 10) + " and 2 more"
     assert (forks.lost_answers(entries, 2), forks.lost_answers([], 1)) == ("", "")
+
+
+def test_objection_names_repeated_steps_and_lost_answers():
+    entries = journal([START, STEP], [Done(1), replace(SIGNAL, id="a")])
+    entries[1].replies = {"1 go": UpdateReply("rejected")}
+    objection = forks.objection(entries, 1)
+    assert "repeat step 1" in objection
+    assert "the answers to go (id 'a')" in objection
+    assert forks.objection(entries, 2) == ""
+
+
+def test_with_inbox_leaves_out_duplicates():
+    first, second = replace(SIGNAL, id="a"), replace(SIGNAL, id="b")
+    entries = forks.with_inbox(journal([first]), [first, second, second], 1)
+    assert entries == journal([first], [second])
+
+
+def test_resumed_journal_has_no_signal_that_was_reported_as_dropped():
+    entries = journal([START, replace(SIGNAL, id="a"), SIGNAL])
+    expected = journal([replace(START, id="old"), Duplicate(), SIGNAL])
+    assert forks.resumed_journal(entries, "old") == expected
+
+
+def test_advised_step_is_that_of_the_command_at_the_end():
+    errors = [forks.fork_advice("a", "no", step=12), "--step 3 has failed"]
+    assert list(map(forks.advised_step, errors)) == [12, 0]
 
 
 def test_fork_advice_names_the_workflow_to_fork():

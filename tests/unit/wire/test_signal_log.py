@@ -98,3 +98,9 @@ def test_signal_log_finds_the_answer_before_the_restart():
     seen = Seen([paid("a").identity()], replies=[UpdateReply("rejected", reason="no")])
     (signal,) = signals.SignalLog([JournalEntry(1, [seen])], [paid("a")]).by_identity.values()
     assert (signal.state, signal.reason) == ("rejected", "no")
+
+
+def test_digest_is_the_same_only_for_equal_numbers():
+    texts = (b"[1, 2.5]", b"[1.0, 25e-1]", b"[1, 2]", b"[true, 2.5]", b"[1e999, 2.5]")
+    first, *others = [Signal("paid", Raw(text)).digest() for text in texts]
+    assert [it == first for it in others] == [True, False, False, False]
