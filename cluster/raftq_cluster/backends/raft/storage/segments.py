@@ -227,7 +227,10 @@ class SegmentWriter:
         Until a MARK covers synced records, recovery can mistake damage in them for a torn write.
         """
         has_unmarked_records = self._marked < self._content_end <= self.synced
-        needs_mark = has_unmarked_records or self._marked_commit_index < self.commit_index
+        # While entries wait for their commit, the log is slow and not idle, and another sync would delay them.
+        last_index, _ = self._base()
+        has_unmarked_commit = self._marked_commit_index < last_index == self.commit_index
+        needs_mark = has_unmarked_records or has_unmarked_commit
         if needs_mark and self._end + MARK_BYTES <= self._size - _SPARE_BYTES:
             self._begin_batch()
 
