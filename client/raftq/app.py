@@ -175,6 +175,8 @@ class App(MigrationHints):
             rate_per_group: like ``rate``, but for each group.
             order: ``"priority"``, ``"fifo"``, or ``"strict"``: the jobs of a ``group`` run one at a time, oldest first,
                 and one that waits for its retry holds back the others. Default: random. Stored like ``max_running``.
+            pool: only the workers of this pool run the job, such as those of ``raftq work --pool gpu``. Default:
+                ``"default"``, the pool of the workers that name none.
             schedule: run the job periodically, without arguments: a cron expression with five fields, or an
                 interval such as ``"15m"``. :class:`~raftq.Schedule` has more options.
             timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``. Default: UTC.
@@ -221,7 +223,7 @@ class App(MigrationHints):
         """Register a function as a durable workflow. Its first parameter gets an ``AsyncFlow``, or a ``Flow`` in a ``def``.
 
         Args:
-            name: as for :meth:`job`; likewise ``expires``, ``history``, ``schedule`` and ``timezone``.
+            name: as for :meth:`job`; likewise ``expires``, ``history``, ``pool``, ``schedule`` and ``timezone``.
             attempts: the default for its steps; likewise ``backoff``, ``retry_on`` and ``retry_if``. The body is never retried.
             timeout: cancel the workflow this long after its start.
             keep: how long an ended workflow is kept with its result, its journal and its key; default a day.
@@ -295,8 +297,8 @@ class App(MigrationHints):
     def worker(self, *others: "App", **options: Any) -> Worker:
         """Return a worker for the jobs of this app and of ``others``.
 
-        ``only=["ocr"]`` limits it to the jobs and workflows with these names or queues. The other ``options`` go to
-        :class:`~raftq.Worker`.
+        ``pools=["gpu"]`` makes it run the functions of these pools instead of those without a ``pool``. ``only=["ocr"]``
+        limits it to the jobs and workflows with these names or queues. The other ``options`` go to :class:`~raftq.Worker`.
         """
         if isinstance(client := options.get("client"), Client):
             for app in (self, *others):

@@ -9,14 +9,16 @@ from typing import Any, Final, Literal, TypedDict, get_args
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.wire.documents import Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
+from raftq.wire.names import POOL_PATTERN
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
 from raftq.worker.exceptions import Reject, RetryError
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.worker import MAX_ATTEMPTS
 
 # The options of a run on a worker of raftq, and those that are stored as settings of the function's queue.
-RUN_OPTIONS: Final = frozenset({"attempts", "backoff", "retry_on", "retry_if", "timeout"})
+RUN_OPTIONS: Final = frozenset({"attempts", "backoff", "retry_on", "retry_if", "timeout", "pool"})
 _LIMITS: Final = ("max_running", "max_running_per_group", "rate", "rate_per_group", "order")
+DEFAULT_POOL: Final = "default"  # of the functions and workers that name no pool
 
 
 class WorkflowOptions(TypedDict, total=False):
@@ -33,6 +35,7 @@ class WorkflowOptions(TypedDict, total=False):
     history: Duration | Literal[False] | None
     max_running: int | None
     max_running_per_group: int | None
+    pool: str
     schedule: Duration | Schedule
     timezone: str | tzinfo
 
@@ -63,6 +66,7 @@ class JobConfig:
     max_running_per_group: int | None = None
     rate_per_group: str | None = None
     order: Order | None = None
+    pool: str = DEFAULT_POOL
     schedule: Schedule | None
     is_external: bool = False  # workers do not run the job; a person or another program finishes it
 
@@ -118,10 +122,15 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         max_running_per_group=options.get("max_running_per_group"),
         rate_per_group=options.get("rate_per_group"),
         order=options.get("order"),
+        pool=options.get("pool", DEFAULT_POOL),
         schedule=_schedule_of(options.get("schedule", ""), options.get("timezone", "UTC")),
         is_external=options.get("external", False),
     )
     _check_limits(queue, config)
+    if not (isinstance(config.pool, str) and re.fullmatch(POOL_PATTERN, config.pool)):
+        raise ValueError(
+            f'{queue}: pool= is a name of up to 64 letters, digits and "_.-", such as "gpu"'
+        )
     if config.is_external:
         refuse_options(
             options.keys() & RUN_OPTIONS,

@@ -4,6 +4,9 @@ The worker claims from the queue of each function, and from each app's queue of 
 a scheduled job is due. It also stores the schedules and limits from ``@app.job`` in the cluster. An external function
 is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
 
+A worker runs the functions of its pools. It also stores the records of the others, so that the cluster can name a pool
+that has never had a worker.
+
 A worker can be limited to some functions (``only``). It then stores schedules and limits only for these and for external
 ones, because the workers of the others may run another release. It still handles all due schedules of their apps.
 """
@@ -16,7 +19,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import held_jobs, job_state, results
-from raftq.jobs.config import refuse_options
+from raftq.jobs.config import DEFAULT_POOL, refuse_options
 from raftq.jobs.definition import JobApp, JobDefinition, app_state, spec_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
@@ -46,6 +49,7 @@ def worker_of(
     *,
     client: AsyncClient | Client | str | None = None,
     only: Collection[str] | None = None,
+    pools: Collection[str] = (DEFAULT_POOL,),
     **options: Any,
 ) -> Worker:
     """Create a worker for the functions of some apps.
@@ -53,11 +57,12 @@ def worker_of(
     Args:
         apps: the apps; at least one of their functions must not be ``external``.
         client: the cluster to claim from. Default: the client of the first app.
-        only: the names or queues of the functions to run. Default: all.
+        only: the names or queues of the functions to run. Default: all of ``pools``.
+        pools: the worker pools whose functions to run.
         options: passed to :class:`~raftq.Worker`.
 
     Raises:
-        InvalidRequest: there is no function to run, there are too many, or ``only`` names an unknown one.
+        InvalidRequest: there is no function to run, there are too many, or ``only`` or ``pools`` has an unknown name.
         ValueError: two apps have a job with the same queue.
         TypeError: an option belongs to ``@app.job``.
     """
@@ -67,8 +72,9 @@ def worker_of(
     client = client or apps[0].client
     all_functions = _functions_of(apps)
     runnable = runnable_functions(apps)
+    _check_pools(apps, pools)
     if only is not None:
-        selected = _selected_queues(apps, only)
+        selected = _selected_queues(apps, only, pools)
         runnable = [(app, function) for app, function in runnable if function.queue in selected]
         apps = [app for app in apps if not selected.isdisjoint(app.functions)]
     served = {function.queue: function for _, function in runnable}
@@ -78,11 +84,10 @@ def worker_of(
         if spec_of(each).config.is_external
     }
     schedules = ScheduleRunner(all_functions)
+    runnable = [
+        (app, function) for app, function in runnable if spec_of(function).config.pool in pools
+    ]
     queues = [function.queue for _, function in runnable]
-    if not queues:
-        raise InvalidRequest(
-            "a worker needs at least one queue: its apps have no @app.job that is not external"
-        )
     schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps)
     if len(queues) + len(schedule_queues) > MAX_CLAIM_QUEUES:
         raise InvalidRequest(
@@ -120,7 +125,27 @@ def _is_mocked(function: JobFunction[..., Any]) -> bool:
     return is_test and function.function is not function.__wrapped__
 
 
-def _selected_queues(apps: Sequence[WorkerApp], names: Collection[str]) -> set[str]:
+def pools_of(apps: Sequence[WorkerApp]) -> list[str]:
+    """Return the worker pools that have a function, sorted."""
+    return sorted({spec_of(function).config.pool for _, function in runnable_functions(apps)})
+
+
+def _check_pools(apps: Sequence[WorkerApp], pools: Collection[str]) -> None:
+    if not (known := pools_of(apps)):
+        raise InvalidRequest(
+            "a worker needs at least one queue: its apps have no @app.job that is not external"
+        )
+    if isinstance(pools, str) or not pools:
+        raise InvalidRequest("pools= takes a list of names, with at least one")
+    if unknown := set(pools).difference(known):
+        raise InvalidRequest(
+            f"no job or workflow is in the pool {min(unknown)!r}: choose with --pool from {', '.join(known)}"
+        )
+
+
+def _selected_queues(
+    apps: Sequence[WorkerApp], names: Collection[str], pools: Collection[str]
+) -> set[str]:
     """Return the queues of the functions with these names or queues. A name selects its function in each app."""
     if isinstance(names, str) or not names:
         raise InvalidRequest("only= takes a list of names, with at least one")
@@ -139,11 +164,13 @@ def _selected_queues(apps: Sequence[WorkerApp], names: Collection[str]) -> set[s
             raise InvalidRequest(
                 f"there is no job or workflow {wanted!r}; there are {abbreviate_queues(known)}"
             )
-        queues = {
-            function.queue for function in matches if not spec_of(function).config.is_external
-        }
-        if not queues:
+        matches = [function for function in matches if not spec_of(function).config.is_external]
+        if not matches:
             raise InvalidRequest(f"{wanted} is external, so no worker runs it")
+        queues = {function.queue for function in matches if spec_of(function).config.pool in pools}
+        if not queues:
+            pool = spec_of(matches[0]).config.pool
+            raise InvalidRequest(f"{wanted} is in the pool {pool}: add --pool {pool}")
         selected |= queues
     return selected
 

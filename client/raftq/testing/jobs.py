@@ -11,7 +11,7 @@ from typing import Final, Self
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
 from raftq.jobs.definition import InMemory, app_state
-from raftq.jobs.worker_setup import WorkerApp, worker_of
+from raftq.jobs.worker_setup import WorkerApp, pools_of, worker_of
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue, node_of
 from raftq.transport.clock import SYSTEM_CLOCK
@@ -38,7 +38,7 @@ class InMemoryApp:
             jobs.advance("3d")
 
     ``queue`` is the in-memory cluster, and ``queue.clock`` its clock. All jobs of the block run in one event loop, as
-    in a worker. If your test has its own event loop, ``await`` :meth:`aadvance` instead.
+    in a worker, whatever their ``pool``. If your test has its own event loop, ``await`` :meth:`aadvance` instead.
 
     Args:
         app: the app whose jobs are kept in memory. ``others`` are further apps.
@@ -118,7 +118,13 @@ class InMemoryApp:
         until_ms = clock.time_ms() + duration_ms(duration)
         async with self.queue.async_client() as client:
             # The worker uses the real clock for job timeouts, because the test's clock stands still while a job runs.
-            worker = worker_of(self._apps, client=client, clock=SYSTEM_CLOCK, concurrency=100)
+            worker = worker_of(
+                self._apps,
+                client=client,
+                pools=pools_of(self._apps),
+                clock=SYSTEM_CLOCK,
+                concurrency=100,
+            )
             async with self._serving(worker):
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)

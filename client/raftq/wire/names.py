@@ -33,6 +33,7 @@ SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 MAX_QUEUE_BYTES: Final = 256  # of a queue's name in UTF-8
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(_DONE_SUFFIX)
 MAX_GROUP_BYTES: Final = 64
+POOL_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"  # of the name of a worker pool
 MAX_STREAM_BYTES: Final = 16 * 2**20
 MAX_LEASE_MS: Final = 7 * 86_400_000
 # A failed child of a workflow ends like a cancelled task, with one of these reason codes.

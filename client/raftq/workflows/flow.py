@@ -28,7 +28,7 @@ from uuid import UUID
 import msgspec
 
 from raftq.errors import MisuseError
-from raftq.jobs.config import JobConfig, exceptions_of, refuse_options
+from raftq.jobs.config import DEFAULT_POOL, JobConfig, exceptions_of, refuse_options
 from raftq.jobs.definition import options_of, spec_of
 from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handles import ref_of
@@ -287,7 +287,7 @@ class AsyncFlow(BaseFlow):
         while isinstance(function, partial):
             function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
         config = spec_of(self._workflow).config
-        _check_step(function)
+        _check_step(function, config.pool)
         if isinstance(function, JobFunction):
             config, function = spec_of(function).config, function.function
         named = {str(position): value for position, value in enumerate(args)} | kwargs
@@ -612,13 +612,16 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
         receiver.set_result(None)
 
 
-def _check_step(function: Any) -> None:
+def _check_step(function: Any, pool: str) -> None:
+    """Raise if a workflow in the worker pool ``pool`` cannot call a function as a step."""
     if isinstance(function, JobFunction) and spec_of(function).is_workflow:
         raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
     if isinstance(function, JobFunction):
         config, advice = spec_of(function).config, f"write flow.child({function.name}, …)"
         refuse_options(options_of(function), "a step", advice)
         refuse_options(["external"] if config.is_external else config.limits(), "a step", advice)
+        if config.pool not in (DEFAULT_POOL, pool):
+            refuse_options(["pool"], "a step", advice)
     owner = getattr(function, "__self__", None)
     if isinstance(owner, JobFunction) and function.__name__ in ("enqueue", "aenqueue"):
         raise MisuseError(f"to enqueue exactly once, write flow.enqueue({owner.name}, …)")

@@ -1,4 +1,4 @@
-"""Workers that serve only some functions of their apps: ``raftq work --only``."""
+"""Workers that serve only some functions of their apps: ``raftq work --only`` and ``--pool``."""
 
 import pytest
 from tests.support.client.workers import serving
@@ -89,3 +89,51 @@ async def test_worker_ignores_apps_without_a_selected_function(app, client):
 async def test_worker_refuses_selection_that_it_cannot_serve(app, client, only, message):
     with pytest.raises(raftq.InvalidRequest, match=message):
         app.worker(client=client, only=only)
+
+
+@pytest.fixture
+def embed(app, ran):
+    @app.job(pool="gpu", max_running=1)
+    async def embed() -> None:
+        ran.append("embed")
+
+    return embed
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, ["ocr"]),
+        ({"pools": ["gpu"]}, ["embed"]),
+        ({"pools": ["gpu", "default"]}, ["embed", "ocr"]),
+    ],
+)
+async def test_worker_runs_only_functions_of_its_pools(
+    app, client, clock, ran, embed, options, expected
+):
+    await embed.aenqueue()
+    await app.functions["/shop/ocr"].aenqueue()
+    async with serving(app.worker(client=client, **options)):
+        await clock.advance(0)
+    assert sorted(ran) == expected
+    assert "/shop/embed" in [row.pattern for row in await client.settings()]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"pools": ["gpus"]}, "in the pool 'gpus': choose with --pool from default, gpu"),
+        ({"pools": "gpu"}, "a list of names"),
+        ({"only": ["embed"]}, "embed is in the pool gpu: add --pool gpu"),
+    ],
+)
+@pytest.mark.usefixtures("embed")
+async def test_worker_refuses_wrong_pool(app, client, options, message):
+    with pytest.raises(raftq.InvalidRequest, match=message):
+        app.worker(client=client, **options)
+
+
+@pytest.mark.parametrize("pool", ["", "a,b", None])
+async def test_job_refuses_pool_that_no_worker_could_name(app, pool):
+    with pytest.raises(ValueError, match="pool="):
+        app.job(name="embed", pool=pool)(lambda: None)

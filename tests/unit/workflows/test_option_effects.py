@@ -64,6 +64,7 @@ TABLE = [
     *[("@app.job", name, LIMITS[name], {*QUEUED, "external"}, is_set(name)) for name in LIMITS],
     ("@app.job", "timezone", "Asia/Tokyo", {"schedule"}, lambda case: case.runs),
     ("@app.job", "external", True, {*QUEUED, "external"}, lambda case: case.task() and not case.runs),
+    ("@app.job", "pool", "gpu", QUEUED, lambda case: case.runs),
     # A step begins at once, and its workflow keeps its result.
     ("@app.job", "expires", "1h", WAYS["@app.job"], lambda case: case.is_step or case.task().expires_ms),
     ("@app.job", "keep", "2h", WAYS["@app.job"], lambda case: case.is_step or case.task().keep_ms == 7_200_000),

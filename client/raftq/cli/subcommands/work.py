@@ -37,6 +37,7 @@ OBJECTS_PER_JOB: Final = 50  # about as many objects as raftq keeps for each run
 class WorkerOptions(TypedDict):
     """The options of the worker, and the number of worker processes."""
 
+    pools: tuple[str, ...]
     only: tuple[str, ...]
     concurrency: int
     lease: float
@@ -59,7 +60,9 @@ def _refuse_app(_ctx: click.Context, _option: click.Parameter, module: str | Non
 def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | None) -> None:
     """Reject Celery's option ``-Q``, and say how raftq divides jobs among workers."""
     if queues is not None:
-        raise click.UsageError("Each job has its own queue. Select jobs by name: --only NAME,NAME")
+        raise click.UsageError(
+            "Each job has its own queue. Select jobs with --pool NAME or --only NAME,NAME"
+        )
 
 
 @click.command(
@@ -68,6 +71,7 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
     examples=(
         "raftq work shop --concurrency 16",
         "raftq work shop --processes 4 --max-memory 500MiB",
+        "raftq work shop --pool gpu",
         "raftq work shop --only ocr,thumbnail",
         "raftq work emails --exec ./send.sh",
         "raftq work emails sms --exec 'jq -r .to | xargs ./send.sh' --concurrency 8",
@@ -77,6 +81,13 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
 @click.argument("names", nargs=-1, required=True, metavar="MODULE... | QUEUE...")
 @click.option("-A", "--app", hidden=True, expose_value=False, is_eager=True, callback=_refuse_app)
 @click.option("-Q", "--queues", hidden=True, expose_value=False, callback=_refuse_queues)
+@click.option(
+    "--pool",
+    "pools",
+    multiple=True,
+    metavar="NAME,...",
+    help="Run the functions with this pool= instead of those without one, whose pool is named default.",
+)
 @click.option(
     "--only",
     multiple=True,
@@ -196,8 +207,10 @@ def _check_options(shell_command: str | None, handler: str | None, options: Work
         raise click.UsageError(
             "--attempts and --work-timeout need --exec or --handler. For jobs, set them in @app.job."
         )
-    if options["only"] and not runs_jobs:
-        raise click.UsageError("--only selects jobs. With --exec or --handler, name the queues.")
+    if (options["only"] or options["pools"]) and not runs_jobs:
+        raise click.UsageError(
+            "--pool and --only select jobs. With --exec or --handler, name the queues."
+        )
     if shell_command is None:
         return
     if handler is not None:
@@ -304,9 +317,11 @@ def _make_worker(
         invocation.export_to_environment()  # jobs may enqueue jobs of other apps, which need the same nodes
         apps = load_apps(names)
         client = stack.enter_context(client_for_apps(apps, invocation, **client_options))
-        only = [name.strip() for each in options["only"] for name in each.split(",")] or None
+        for option, lists in (("pools", options["pools"]), ("only", options["only"])):
+            if lists:
+                common[option] = [name.strip() for each in lists for name in each.split(",")]
         try:
-            return apps[0].worker(*apps[1:], client=client, only=only, **common)
+            return apps[0].worker(*apps[1:], client=client, **common)
         except (InvalidRequest, ValueError) as error:
             raise click.UsageError(f"{', '.join(names)}: {error}") from error
     return Worker(

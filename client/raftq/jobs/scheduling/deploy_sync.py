@@ -23,6 +23,7 @@ from msgspec.structs import asdict, replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
+from raftq.jobs.config import DEFAULT_POOL
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.history import warn_about_retention, write_retention
@@ -151,6 +152,7 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     keep_ms: int | None = None
     history_ms: int | None = None
     """The retention of the job history: None for the default, 0 for off. The queue's setting overrides it."""
+    pool: str = DEFAULT_POOL
     versions: CodeVersions | None = None
 
 
@@ -160,7 +162,9 @@ _NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
 def record_of(function: JobDefinition) -> FunctionRecord:
     """Return what the code declares about a function, without ``versions``."""
     config, kind = spec_of(function).config, "workflow" if spec_of(function).is_workflow else "job"
-    return FunctionRecord(kind=kind, keep_ms=config.keep_ms, history_ms=config.history_ms)
+    return FunctionRecord(
+        kind=kind, keep_ms=config.keep_ms, history_ms=config.history_ms, pool=config.pool
+    )
 
 
 def digest_of(function: JobDefinition) -> str:
