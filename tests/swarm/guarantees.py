@@ -29,7 +29,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.rates import parse_rate
+from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
 from tests.swarm.binding import NEW_ID
@@ -37,6 +37,7 @@ from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.inbox import InboxChecker
 from tests.swarm.live_limits import LiveLimitChecker, goes_on, is_started
 from tests.swarm.needs import NeedChecker
+from tests.swarm.scheduling import SchedulingModel
 from tests.swarm.steps import is_finished, require
 from tests.swarm.streams import StreamChecker
 from tests.swarm.task_logs import LogChecker
@@ -137,9 +138,11 @@ class GuaranteeChecker:
         self._needs = NeedChecker(machine)
         self._inbox = InboxChecker(machine)
         self._live_limits = LiveLimitChecker(machine)
+        self._scheduling = SchedulingModel(machine)
         self._forget_history()
 
     def _forget_history(self) -> None:
+        self._scheduling.start_over()
         self._logs.start_over()
         self._streams.start_over()
         self._needs.start_over()
@@ -153,8 +156,8 @@ class GuaranteeChecker:
             str, Any
         ] = {}  # the records of requests that changed tasks of ``moves.PREFIX``
         self._buckets: dict[
-            tuple[str, str], tuple[str, int]
-        ] = {}  # queue and group -> rate and used tokens
+            tuple[str, str | None], tuple[Any, int]
+        ] = {}  # queue and group (None for the whole queue) -> rate and used tokens
         self._awaited: dict[Task, dict[str, Task]] = {}  # as objects, because ids are reused
         self._ended: set[Task] = set()
         # By dependent: whether an awaited task was cancelled when it first ended. It may be requeued for later ones.
@@ -198,6 +201,7 @@ class GuaranteeChecker:
         self._needs.check(operation, outcome, before)
         self._inbox.check(operation, outcome)
         self._live_limits.check(operation, outcome)
+        self._scheduling.observe()
         self._history_seen, self._declared = len(self._history), _with_history(machine)
         return before, after
 
@@ -426,13 +430,12 @@ class GuaranteeChecker:
         if operation[0] == op.CLAIM and machine.links.ended:  # the claim would begin with this
             remove_ended_links(machine)
             self._observe()
-        was_behind = operation[0] == op.CLAIM and machine.has_work_due(machine.now_ms)
         held = self._held()
         away = machine.prefixes.away
         is_fenced = machine.prefixes.moving and operation[0] not in _PASS_THE_FENCE
         is_fenced = is_fenced and not moves.is_inseparable(machine)
         fenced = is_fenced and moves.contents(machine)
-        with checking_effects(machine, operation):
+        with checking_effects(machine, operation), self._scheduling.checking_claims():
             outcome = run_checking_ceilings(handler, machine, operation)
         if is_fenced:
             require(
@@ -451,7 +454,7 @@ class GuaranteeChecker:
             require(before == after, "a refused operation changes tasks", operation)
         if operation[0] == op.CLAIM:
             assert isinstance(outcome, Claimed)
-            self._check_claim(op.Claim(*operation), outcome, before, is_complete=not was_behind)
+            self._check_claim(op.Claim(*operation), outcome, before)
         elif operation[0] == op.MODIFY:
             self._check_modify(op.Modify(*operation), outcome, before, after)
         elif operation[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
@@ -519,9 +522,7 @@ class GuaranteeChecker:
                 require(before == after, "a duplicate changes a task", insert)
         return inserts
 
-    def _check_claim(
-        self, claim: op.Claim, outcome: Claimed, before: Rows, *, is_complete: bool
-    ) -> None:
+    def _check_claim(self, claim: op.Claim, outcome: Claimed, before: Rows) -> None:
         now_ms, resolve = self._machine.now_ms, self._machine.settings.resolve
         for row in outcome.tasks:
             old, settings = before[row.id], resolve(row.queue)
@@ -533,45 +534,27 @@ class GuaranteeChecker:
             require(not settings.paused, "a task is claimed from a paused queue", old)
             if is_started(old):
                 continue
-            if settings.order == "strict" and row.group:
+            if settings.order == "strict":
                 same = [
                     one
                     for one in before.values()
                     if (one.queue, one.group) == (row.queue, row.group)
                 ]
                 started = [
-                    one for one in same if (one.claims and one.at > now_ms) or is_started(one)
+                    one
+                    for one in same
+                    if (one.claims and one.at > now_ms and (one.claimant or not is_finished(one)))
+                    or is_started(one)
                 ]
                 require(not started, "a task overtakes another in strict order", old, started)
             self._spend(row)
         starts = tuple(row for row in outcome.tasks if not is_started(before[row.id]))
         self._check_batches(claim, Claimed(starts))
-        ready = [
-            row for row in self._rows.values() if row.queue in claim.queues and row.at <= now_ms
-        ]
-        ready = [row for row in ready if not self._may_be_held_back(row)]
-        if is_complete and len(outcome.tasks) < claim.limit:
-            require(not ready, "a claim misses a ready task", ready)
-        served = Counter(
-            (row.queue, (row.group, row not in starts))
-            for row in outcome.tasks
-            if not self._is_batched(claim, row)
-        )
-        for row in ready if is_complete else ():
-            most = max(
-                [count for (queue, _), count in served.items() if queue == row.queue], default=0
-            )
-            require(
-                most <= served[row.queue, (row.group, is_started(row))] + 1,
-                "groups are not served round-robin",
-                outcome,
-            )
+        if len(outcome.tasks) < claim.limit:
+            self._scheduling.check_exhausted(claim.queues)
 
     def _is_strict(self, row: TaskRow) -> bool:
-        return bool(row.group) and self._machine.settings.resolve(row.queue).order == "strict"
-
-    def _is_batched(self, claim: op.Claim, row: TaskRow) -> bool:
-        return claim.batches_groups and self._is_strict(row)
+        return self._machine.settings.resolve(row.queue).order == "strict"
 
     def _check_batches(self, claim: op.Claim, outcome: Claimed) -> None:
         """Check that in strict order a claim takes one task of a group, or else its next ones without a gap."""
@@ -589,45 +572,33 @@ class GuaranteeChecker:
                 ]
                 require(not skipped, "a batch skips a task", outcome, skipped)
 
-    def _may_be_held_back(self, row: TaskRow) -> bool:
-        settings = self._machine.settings.resolve(row.queue)
-        limits = (
-            settings.max_running,
-            settings.rate,
-            row.group and (settings.max_running_per_group or settings.rate_per_group),
-            row.group and settings.order == "strict",
-        )
-        return bool(settings.paused) or (any(limits) and not is_started(row))
-
-    def _rate(self, queue: str, group: str) -> str | None:
+    def _rate(self, queue: str, group: str | None) -> Rate | None:
         settings = self._machine.settings.resolve(queue)
-        return settings.rate_per_group if group else settings.rate
+        text = settings.rate if group is None else settings.rate_per_group
+        return None if text is None else parse_rate(text)
 
     def _spend(self, row: TaskRow) -> None:
         """Take a token from the buckets of a claimed task's queue and group. A bucket is full when its rate changes."""
         now_ms = self._machine.now_ms
-        for group in {"", row.group}:
-            if (text := self._rate(row.queue, group)) is not None:
-                rate, (_, empty_at_us) = (
-                    parse_rate(text),
-                    self._buckets.get((row.queue, group), ("", 0)),
-                )
-                require(rate.tokens(empty_at_us, now_ms) > 0, "a claim exceeds a rate", row, text)
-                self._buckets[row.queue, group] = (text, rate.consume(empty_at_us, now_ms))
+        for group in (None, row.group):
+            if (rate := self._rate(row.queue, group)) is not None:
+                _, empty_at_us = self._buckets.get((row.queue, group), (rate, 0))
+                require(rate.tokens(empty_at_us, now_ms) > 0, "a claim exceeds a rate", row, rate)
+                self._buckets[row.queue, group] = (rate, rate.consume(empty_at_us, now_ms))
 
-    def _held(self) -> list[tuple[str, str]]:
+    def _held(self) -> list[tuple[str, str | None]]:
         """Return the queue and group of each held or started task. A lease counts until an entry has processed its expiry."""
         held = [
             task for task in self._machine.tasks.values() if task.is_held() or task.shared.started
         ]
-        return [(task.queue.name, group) for task in held for group in {"", task.shared.group}]
+        return [(task.queue.name, group) for task in held for group in (None, task.shared.group)]
 
-    def _check_limits(self, before: list[tuple[str, str]], after: list[tuple[str, str]]) -> None:
+    def _check_limits(self, before: list[Any], after: list[Any]) -> None:
         """Check that no operation raises a number of held tasks above its limit."""
         old, new = Counter(before), Counter(after)
         for (queue, group), count in (new - old).items():
             settings = self._machine.settings.resolve(queue)
-            limit = settings.max_running_per_group if group else settings.max_running
+            limit = settings.max_running if group is None else settings.max_running_per_group
             require(
                 limit is None or old[queue, group] + count <= limit,
                 "too many tasks are held",

@@ -27,9 +27,11 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
+from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rate_tokens import RateLimits
+from raftq_cluster.core.tables.task_lists import ReadyTasks
 from raftq_cluster.core.tables.task_logs import TaskLogs
 from raftq_cluster.core.transitions import endings, lifecycle, log_time, owned_logs, stored_values
 from raftq_cluster.service import effects
@@ -122,7 +124,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         leases.claim,
         "is None or not queue.claimable_count(state.now_ms)",
         "is None or queue.paused or not queue.ready or (queue.deadlines and not queue.claimable_count(state.now_ms))",
-        "_next_group raises ValueError",
+        "_first_below raises ValueError",
         1617,
     ),
     "an import forgets refusals by blocks": (
@@ -474,6 +476,27 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self._places_of(id_)[:1]",
         "a prefix grows by more than it was charged",
         963,
+    ),
+    "priority has no effect between groups": (
+        ReadyTasks.rank,
+        "owner.order != PRIORITY",
+        "True",
+        "a claim differs from the model",
+        6,
+    ),
+    "a group that is served keeps its turn": (
+        GroupedReady.take_of,
+        "is_taken=True",
+        "is_taken=False",
+        "a claim differs from the model",
+        6,
+    ),
+    "a limit for each group ignores queues without groups": (
+        Queue.apply_settings,
+        " or self.max_running_per_group or effective",
+        " or effective",
+        "a claim ignores a limit",
+        6,
     ),
     "a retry runs again": (
         idempotency.run_once,

@@ -105,7 +105,7 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
     - ``rate`` allows a burst of one second's worth of tasks after an idle period.
-    - ``max_running_per_group`` and ``rate_per_group`` do not apply to tasks without a group.
+    - For ``max_running_per_group``, ``rate_per_group`` and the order ``strict``, tasks without a group are one group.
     - ``max_tasks``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
     - ``max_expired_leases``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2
       or more, because a delay that they set is stored as a lease, and its end counts as an expired lease.

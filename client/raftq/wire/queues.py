@@ -51,6 +51,7 @@ class Queue(TopLevelReply, kw_only=True):
     role: Role = "work"
     function: str = ""  # the work queue to which this one belongs, or its own name
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``, if a worker has declared ``function``
+    pool: str | UnsetType = UNSET  # the worker pool of ``function``, unless it is the default one
     # What ``max_running`` limits: the claimed tasks and the workflows that have started. Missing if it is ``claimed``.
     running: int | UnsetType = UNSET
     woken: int | UnsetType = (

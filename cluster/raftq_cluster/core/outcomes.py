@@ -366,6 +366,7 @@ class QueueStats(NamedTuple):
     running: int | None = None
     woken: int | None = None  # the ready tasks that are started workflows; None if there are none
     suspended: int = 0  # another part of ``delayed``
+    pool: str | None = None  # that of the function, unless it is the default pool
 
 
 class QueueTotals(NamedTuple):

@@ -201,9 +201,11 @@ def settle(action: str, queue: str, serial: int, ms: int = 0) -> dialect.Settle:
 
 def configure(
     pattern: str, *, order: str | None = None, paused: bool | None = None, lease_ms: int | None = None,
-    key: str = "", fingerprint: bytes = b"",
+    key: str = "", fingerprint: bytes = b"", **limits: Any,
 ) -> op.Configure:  # fmt: skip
-    return op.Configure(op.CONFIGURE, header(key, fingerprint), pattern, order, paused, lease_ms)
+    return op.Configure(
+        op.CONFIGURE, header(key, fingerprint), pattern, order, paused, lease_ms, **limits
+    )
 
 
 def change_settings(pattern: str, *fields: str, **settings: Any) -> op.ChangeSettings:

@@ -267,7 +267,8 @@ def test_work_explains_alternative_to_queue_option():
     ("words", "message"),
     [
         (["--only", "ocr,mail", "--only", "orc"], "no job or workflow 'orc'"),
-        (["--only", "ocr", "--exec", "true"], "--only selects jobs"),
+        (["--only", "ocr", "--exec", "true"], "--only select jobs"),
+        (["--pool", "default,gpu"], "no job or workflow is in the pool 'gpu'"),
     ],
 )
 def test_work_refuses_wrong_selection(tmp_path, monkeypatch, words, message):

@@ -127,9 +127,9 @@ def test_collect_respects_limit(order: str) -> None:
     assert table.claim_one(DUE).queue == DUE
 
 
-def test_collectables_is_not_starved_by_group_limited_tasks() -> None:
+def test_collectables_is_not_starved_by_throttled_group() -> None:
     table = DocTable()
-    table.do(change_settings("/a/*", max_running_per_group=1))
+    table.do(change_settings("/a/*", rate_per_group="1/h"))
     for _ in range(3):
         table.insert("/a/gc=0", group="g")
     table.claim_one("/a/gc=0")

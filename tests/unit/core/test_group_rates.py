@@ -32,16 +32,16 @@ def taken(table: TaskTable) -> list[str]:
     return [row.id for row in table.claim("/a", limit=1_000, lease_ms=90_000)]
 
 
-def test_rate_per_group_limits_each_group_and_exempts_ungrouped_tasks() -> None:
+def test_rate_per_group_limits_each_group_and_ungrouped_tasks_as_one() -> None:
     table = table_of(*"xxxxyyy", "", "", "")
-    assert taken(table) == ["x0", "y4", "7", "x1", "y5", "8", "9"]
+    assert taken(table) == ["x0", "y4", "7", "x1", "y5", "8"]
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
     assert table.machine.next_due_ms() == table.now_ms + 500
     table.pass_ms(499)
     assert (table.ready, taken(table)) == ({}, [])
     table.pass_ms(1)
-    assert table.ready == {"/a": 3}
-    assert taken(table) == ["x2", "y6"]
+    assert table.ready == {"/a": 4}
+    assert taken(table) == ["9", "x2", "y6"]
 
 
 def test_group_use_reports_usage_of_limits() -> None:

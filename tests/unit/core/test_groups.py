@@ -1,6 +1,7 @@
 """Groups of a queue take turns, and no more tasks of one are held than may be."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 from tests.support.state_machine.task_table import TaskTable, change, modify, renew, target
@@ -45,6 +46,61 @@ def test_claim_applies_priority_within_group() -> None:
     assert taken(table) == ["urgent", "y2", "x0", "x1"]
 
 
+def test_claim_serves_only_groups_with_highest_priority() -> None:
+    table = table_of(*[f"tenant{number}-" for number in range(50)] * 2, order="priority")
+    for number in range(6):
+        table.insert("/a", f"urgent{number}", group="xy"[number // 3], priority=9)
+    assert taken(table, 8) == [*[f"urgent{it}" for it in "031425"], "tenant0-0", "tenant1-1"]
+
+
+def test_claim_serves_lower_priority_while_urgent_group_is_at_its_limit() -> None:
+    table = table_of("x", order="priority", max_group=1)
+    for id_ in ("urgent", "next"):
+        table.insert("/a", id_, group="y", priority=9)
+    assert taken(table) == ["urgent", "x0"]
+
+
+def test_order_change_applies_priority_between_groups_and_takes_it_back() -> None:
+    table = table_of(*"xxyy", order="fifo")
+    for id_ in ("z1", "z2", "z3"):
+        table.insert("/a", id_, group="z", priority=9)
+    table.configure("/a", order="priority")
+    assert taken(table, 2) == ["z1", "z2"]
+    table.configure("/a", order="fifo")
+    assert taken(table, 3) == ["x0", "y2", "z3"]
+
+
+@pytest.mark.parametrize(
+    "limit", [{"max_running_per_group": 1}, {"rate_per_group": "1/h"}, {"order": "strict"}]
+)
+def test_limit_per_group_applies_to_tasks_without_group(limit: dict[str, Any]) -> None:
+    table = TaskTable()
+    table.configure("/a", **limit)
+    for _ in range(3):
+        table.insert("/a")
+    assert len(taken(table)) == 1
+
+
+def test_new_limit_per_group_counts_held_and_retrying_tasks_without_group() -> None:
+    table = table_of("", "", "")
+    held = table.claim_one("/a")
+    table.configure("/a", max_running_per_group=2)
+    assert len(taken(table)) == 1
+    table = table_of("", "", "")
+    table.change(table.claim_one("/a"), arrival=op.DELAY, ms=held.at)
+    table.configure("/a", order="strict")
+    assert taken(table) == []
+
+
+def test_collection_ignores_limits_per_group() -> None:
+    table, done = TaskTable(), "/a/done/gc=0"
+    table.configure("/a*", order="strict")
+    for number, ms in enumerate((0, 0, 0, 0, 60_000)):
+        table.insert("/a", group="xy"[number % 2] * (number > 0))
+        table.change(table.claim_one("/a"), queue=done, arrival=op.DELAY, ms=ms)
+    assert table.do(op.Collect(op.COLLECT, done, 9)) == (4,)
+
+
 def test_claim_treats_ungrouped_tasks_as_one_group() -> None:
     table = table_of("", "", "", "x", "x")
     assert taken(table) == ["0", "x3", "1", "x4", "2"]
@@ -72,7 +128,7 @@ def test_order_change_keeps_group_rotation() -> None:
 
 def test_max_running_per_group_caps_claimed_tasks() -> None:
     table = table_of(*"xxxyy", "", "", max_group=1)
-    assert taken(table) == ["x0", "y3", "5", "6"]
+    assert taken(table) == ["x0", "y3", "5"]
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
     table.insert("/a", "x9", group="x")
     assert table.ready == {}
@@ -96,7 +152,7 @@ def test_max_running_per_group_change_moves_no_group(monkeypatch: pytest.MonkeyP
     table = table_of(*[f"g{number}." for number in range(50)] * 3)
     assert len(taken(table, 20)) == 20
     moved: list[str] = []
-    monkeypatch.setattr(GroupedReady, "_enqueue", lambda _, group, seq: moved.append(group.name))
+    monkeypatch.setattr(GroupedReady, "_reposition", lambda _, group: moved.append(group.name))
     for max_group, free in ((1, 30), (2, 80), (None, 130)):
         limit = {"max_running_per_group": max_group}
         table.do(op.Configure(op.CONFIGURE, (), "/a", "fifo", None, None, **limit))
@@ -139,15 +195,3 @@ def test_move_keeps_task_group() -> None:
         "y",
     }
     assert {row.group for row in table.claim("/b", limit=2)} == {"x", "y"}
-
-
-def test_collect_respects_max_running_per_group() -> None:
-    table = TaskTable()
-    limit = op.Configure(op.CONFIGURE, (), "*", None, None, None, max_running_per_group=1)
-    table.do(limit)
-    for group in "xxy":
-        table.insert("/a/gc=0", group=group)
-    held = table.claim_one("/a/gc=0")
-    assert table.do(op.Collect(op.COLLECT, "/a/gc=0", 9)).ended == 1
-    table.delete(held)
-    assert table.do(op.Collect(op.COLLECT, "/a/gc=0", 9)).ended == 1

@@ -137,3 +137,16 @@ async def test_worker_refuses_wrong_pool(app, client, options, message):
 async def test_job_refuses_pool_that_no_worker_could_name(app, pool):
     with pytest.raises(ValueError, match="pool="):
         app.job(name="embed", pool=pool)(lambda: None)
+
+
+async def test_problems_name_pool_without_worker(app, client, other, clock, embed):
+    job = await embed.aenqueue()
+    async with serving(app.worker(client=client)):
+        await clock.advance(15_000)
+        (problem,) = await client.problems()
+        assert problem.what == "No worker of the pool gpu is polling /shop/embed"
+        assert problem.do == "start one: raftq work MODULE --pool gpu"
+        assert (await client.reason(job.id)).do == problem.do
+        async with serving(app.worker(client=other, pools=["gpu"])):
+            await clock.advance(0)
+            assert await client.problems() == []

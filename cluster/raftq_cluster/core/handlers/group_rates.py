@@ -24,7 +24,7 @@ from raftq_cluster.core.tables.rate_tokens import group_key, rate_of, wake_ms
 def available_tokens(state: State, queue: Queue, group: str) -> int:
     """Return how many tasks of a group may be handed out now."""
     rate = queue.rate_per_group
-    if rate is None or not group:
+    if rate is None:
         return maxsize
     return rate.tokens(state.rate_limits.empty_at_us(group_key(queue.name, group)), state.now_ms)
 
@@ -38,7 +38,7 @@ def next_claim_at(state: State, queue: Queue, group: str) -> int:
 def consume(state: State, queue: Queue, group: str) -> None:
     """Use one token of a group, and throttle the group if it has none left."""
     rate = queue.rate_per_group
-    if rate is None or not group:
+    if rate is None:
         return
     key = group_key(queue.name, group)
     # A claim only asks whether a group is throttled, so it can take from a stale group whose new rate gives it no
@@ -66,9 +66,9 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
         state.rate_limits.throttled.remove(key)
     queue_name, _, group = key.partition(" ")
     queue = state.queues.get(queue_name)
-    if queue is not None and queue.groups is not None:
+    if queue is not None:
         state.save_queue(queue)
-        queue.groups.set_throttled(group, due_ms > 0)
+        queue.use_groups().set_throttled(group, due_ms > 0)
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:

@@ -6,9 +6,10 @@ what is missing or invalid has its default.
 """
 
 import json
+import re
 from typing import Any, Final, NamedTuple
 
-from raftq.wire.names import FUNCTIONS_SUFFIX, role_of
+from raftq.wire.names import FUNCTIONS_SUFFIX, POOL_PATTERN, role_of
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, OptionalTuple, with_fields
 
 _DAY_MS: Final = 86_400_000
@@ -27,6 +28,7 @@ class Function(NamedTuple):
     kind: int
     keep_ms: int  # 0 if finished jobs are deleted
     history_ms: int  # 0 if the history is off; the queue's setting overrides it
+    pool: str = ""  # the workers that run it, unless they are those of the default pool; only queries read it
 
     def with_defaults(self, kind: int, optional: OptionalTuple) -> tuple[int, OptionalTuple]:
         """Return the kind and the optional fields of an insert into the function's queue. Its own values win."""
@@ -46,10 +48,12 @@ def declared_queue(namespace: str, key: str) -> str:
 def function_of(value: bytes) -> Function:
     """Return what the value of a record declares."""
     fields = _fields_of(value)
+    pool = fields.get("pool")
     return Function(
         WORKFLOW if fields.get("kind") == "workflow" else JOB,
         _duration_ms(fields.get("keep_ms"), 0, _MAX_KEEP_MS),
         _duration_ms(fields.get("history_ms"), _DEFAULT_HISTORY_MS, _MAX_HISTORY_MS),
+        pool if isinstance(pool, str) and re.fullmatch(POOL_PATTERN, pool) else "",
     )
 
 

@@ -1,7 +1,8 @@
-"""Round robin among the groups of a queue's ready tasks. Within a group, the queue's order applies.
+"""The rule that decides which task of a queue is next: round robin among the groups that may run, then the queue's order.
 
 A group is the tasks of a queue that have the same value in their field ``group``, such as "customer-7". The tasks
-without a value form the unnamed group. It is scheduled like the others, but it has no limit and is never throttled.
+without a value form the unnamed group, which is treated like any other. ``tests/swarm/scheduling.py`` is the rule's
+reference model.
 
 Each group with ready tasks is in a run queue: a list of groups, sorted by sequence number. The lowest is next. There is
 one run queue for each number of held (claimed) tasks. An example with three groups and ``max_running_per_group`` = 2:
@@ -10,17 +11,20 @@ one run queue for each number of held (claimed) tasks. An example with three gro
     2 held:  c (seq 4)
 
 A claim compares only the first groups of the run queues that are below the limit. So it takes a task of a, which then
-gets sequence number 10 (``take``) and moves to the run queue "1 held" (``add_held``). With a limit of 3, it would have
+gets sequence number 10 (``take_of``) and moves to the run queue "1 held" (``add_held``). With a limit of 3, it would have
 taken a task of c. Each step takes about constant time. A new limit moves no group; it only changes which run queues are
 compared.
+
+In the order ``priority``, groups are sorted by the priority of their next task first (``ReadyTasks.rank``). So only
+those with the highest priority take turns.
 
 A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token.
 
 In the order ``strict``, the limit is 1, and a group is also skipped while one of its tasks waits for a retry: it was
-claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change of the order
-moves no group either.
+claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change to that
+order moves no group either.
 
-A started workflow (``State.note_workflow_start``) counts as held by its group until it leaves the queue. No limit may keep it from
+A started workflow (``State.note_start``) counts as held by its group until it leaves the queue. No limit may keep it from
 waking up, so when it is ready, it is in the group's *twin*: a second group of the same name, which has no limit and is
 never throttled. Twins take turns with the other groups, and have a run queue of their own.
 """
@@ -29,24 +33,20 @@ from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import chain
 from operator import attrgetter
+from sys import maxsize
 from typing import Final, Generic, TypeAlias, TypeVar
 
 from raftq_cluster.core.tables.overhead import GROUP_BYTES, GROUPED_QUEUE_BYTES, Overhead
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
-from raftq_cluster.core.tables.task_lists import Item, Owner, ReadyTasks
+from raftq_cluster.core.tables.task_lists import UNRANKED, Item, Owner, ReadyTasks
 
 T = TypeVar("T", bound=Item)
 
-# What decides how many tasks of a group can be claimed: (ready tasks, held tasks, whether the group has a limit, whether
-# a task waits for a retry, whether it is a twin).
-_Load: TypeAlias = tuple[int, int, bool, bool, bool]
-_TWINS: Final = (-1, False)  # the key of their run queue, which is below every limit
-
-
-def _run_queue_of(load: _Load) -> tuple[int, bool]:
-    _ready, held, _has_limit, is_retrying, is_twin = load
-    return _TWINS if is_twin else (held, is_retrying)
+# What decides how many tasks of a group can be claimed: (ready tasks, held tasks, whether a task waits for a retry).
+# A twin has ``_TWIN`` held tasks, which is below every limit. The last two are the key of the group's run queue.
+_Load: TypeAlias = tuple[int, int, bool]
+_TWIN: Final = -1
 
 
 class Group(Generic[T]):
@@ -60,29 +60,28 @@ class Group(Generic[T]):
         "ready",
         "recorded_load",
         "retrying",
-        "seq",
+        "turn",
     )
 
     def __init__(self, name: str, ready: ReadyTasks[T], is_twin: bool = False) -> None:
         self.name = name
         self.is_twin = is_twin
         self.ready = ready
-        self.held = 0  # stays 0 in twins and the unnamed group; see ``GroupedReady.add_held``
-        self.retrying = 0  # the tasks that wait for a retry; likewise
+        self.held = _TWIN if is_twin else 0
+        self.retrying = 0  # the tasks that wait for a retry; stays 0 in a twin
         self.is_scheduled = False
         # These two have a meaning only while the group is in a run queue.
-        self.seq = 0
-        # The load with which the group is in its run queue and in the totals. It lags behind ``load()`` until
-        # ``_reposition``, which needs the old load to take the group out again.
-        self.recorded_load: _Load = (0, 0, False, False, False)
-
-    def load(self) -> _Load:
-        """Return the group's current load."""
-        has_limit = self.name != "" and not self.is_twin
-        return len(self.ready), self.held, has_limit, self.retrying > 0, self.is_twin
+        self.turn = (UNRANKED, 0)  # its rank and its sequence number; the lowest is next
+        # The load with which the group is in its run queue and in the totals. ``_reposition`` needs the old load to take
+        # the group out again.
+        self.recorded_load: _Load = (0, 0, False)
 
 
-_by_seq: Final = attrgetter("seq")
+_by_turn: Final = attrgetter("turn")
+
+
+def _by_seq(group: Group[T]) -> int:
+    return group.turn[1]
 
 
 class GroupedReady(Generic[T]):
@@ -104,7 +103,6 @@ class GroupedReady(Generic[T]):
         "_overhead",
         "_owner",
         "_ready_total",
-        "_retrying",
         "_run_queues",
         "_throttled",
         "_twins",
@@ -118,7 +116,6 @@ class GroupedReady(Generic[T]):
         overhead.size_bytes += GROUPED_QUEUE_BYTES
         self._max_held = max_held
         self._is_strict = is_strict
-        self._retrying: set[str] = set()  # the ids of the tasks that ``Group.retrying`` counts
         self._groups: dict[str, Group[T]] = {}  # the groups with ready, held or retrying tasks
         self._twins: dict[str, Group[T]] = {}  # those with ready tasks
         self._ready_total = 0  # the ready tasks of all groups
@@ -129,7 +126,7 @@ class GroupedReady(Generic[T]):
         self._last_seq = 0
         self._throttled: set[str] = set()  # groups that wait for a rate token
 
-        # Totals over the groups in the run queues; see ``_update_totals``.
+        # Totals over the groups in the run queues; see ``_add_to_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
         self.woken_total = 0  # those of them that are in twins
         # With this, ``set_limits`` can compute ``claimable_total`` without visiting each group.
@@ -139,30 +136,32 @@ class GroupedReady(Generic[T]):
         return self._ready_total
 
     def __iter__(self) -> Iterator[T]:
-        for group in self.groups():
+        """Yield the tasks group by group, beginning with the groups that are next."""
+        for group in merge(*self._run_queues.values(), key=_by_turn):
+            yield from group.ready
+        for group in self._unscheduled():
             yield from group.ready
 
-    def groups(self) -> Iterator[Group[T]]:
-        """Yield the groups that are in a run queue in round-robin order, and then the other groups by name."""
-        yield from merge(*self._run_queues.values(), key=_by_seq)
-        yield from sorted(
-            [group for group in self._groups.values() if not group.is_scheduled],
-            key=attrgetter("name"),
-        )
+    def _unscheduled(self) -> list[Group[T]]:
+        """Return the groups that are in no run queue, by name."""
+        groups = [group for group in self._groups.values() if not group.is_scheduled]
+        return sorted(groups, key=attrgetter("name"))
 
     def overhead_bytes(self) -> int:
         """Return what this object has added to the overhead."""
         return GROUPED_QUEUE_BYTES + GROUP_BYTES * (len(self._groups) + len(self._twins))
 
     def marked_view(self) -> Iterable[T | None]:
-        """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of each group in sequence."""
-        return chain.from_iterable([group.ready.marked_view() for group in self.groups()])
+        """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of each group, in round-robin order."""
+        groups = sorted(chain(*self._run_queues.values()), key=_by_seq) + self._unscheduled()
+        return chain.from_iterable([group.ready.marked_view() for group in groups])
 
-    def adopt_ungrouped(self, tasks: ReadyTasks[T]) -> None:
-        """Adopt the queue's existing ready tasks as the unnamed group."""
-        group = self._groups[""] = Group("", tasks)
+    def adopt_ungrouped(self, ready: ReadyTasks[T], held: int, retrying: int) -> None:
+        """Adopt the queue's existing tasks as the unnamed group."""
+        group = self._groups[""] = Group("", ready)
+        group.held, group.retrying = held, retrying
         self._overhead.size_bytes += GROUP_BYTES
-        self._ready_total += len(tasks)
+        self._ready_total += len(ready)
         self._reposition(group)
 
     def add(self, task: T) -> None:
@@ -185,50 +184,70 @@ class GroupedReady(Generic[T]):
         self._ready_total -= 1
         self._reposition(group)
 
+    def next_group(self, *, may_start: bool) -> Group[T]:
+        """Return the group from which the next claim takes a task; there must be one. Without ``may_start``, it is a twin."""
+        return self._first_below(self._max_held if may_start else 0, self._is_strict)
+
     def take(self, prng: Prng) -> T:
-        """Remove and return the next task of the next group. A task must be claimable. The caller sets its ``pos``."""
-        return self.take_of(self._next_group(), prng)
+        """Remove and return one of the ``scheduled_count`` tasks, whatever the limits. The caller sets its ``pos``."""
+        return self.take_of(self._first_below(maxsize, False), prng)
+
+    def _first_below(self, max_held: int, skips_retrying: bool) -> Group[T]:
+        firsts = [
+            run_queue.first()
+            for (held, is_retrying), run_queue in self._run_queues.items()
+            if held < max_held and not (is_retrying and skips_retrying)
+        ]
+        return firsts[0] if len(firsts) == 1 else min(firsts, key=_by_turn)
+
+    def scheduled_count(self) -> int:
+        """Return how many ready tasks are in the groups of the run queues."""
+        return sum([load[0] * count for load, count in self._group_count_by_load.items()])
 
     def has_next(self, name: str) -> bool:
-        """Return whether an existing group has ready tasks, all of them sorted, and is not throttled."""
+        """Return whether an existing group is in a run queue, and all its ready tasks are sorted."""
         group = self._groups[name]
         return group.is_scheduled and group.ready.sorted_count() == len(group.ready)
 
-    def next_twin(self) -> Group[T]:
-        """Return the next twin in round-robin order. There must be one."""
-        return self._run_queues[_TWINS].first()
-
     def take_of(self, group: Group[T], prng: Prng) -> T:
-        """Like ``take``, for a group that has a ready task, whatever its limit."""
+        """Remove and return the next task of a group, which moves to the back. The caller sets the task's ``pos``."""
         task = group.ready.take(prng)
         self._ready_total -= 1
         self._reposition(group, is_taken=True)
         return task
 
-    def sort_some(self, limit: int) -> int:
-        """Sort up to ``limit`` tasks of the next group into the queue's order, and return how many were sorted."""
-        return self._next_group().ready.sort_some(limit)
+    def sort_some(self, limit: int, *, may_start: bool) -> int:
+        """Sort up to ``limit`` tasks into the queue's order until the next group is sorted, and return how many.
+
+        In the order ``priority``, that visits every unsorted group that may run, because these come first.
+        """
+        count = 0
+        while count < limit:
+            group = self.next_group(may_start=may_start)
+            if not (more := group.ready.sort_some(limit - count)):
+                break
+            count += more
+            self._reposition(group)
+        return count
+
+    def drop_ranks(self) -> None:
+        """Sort the run queues by sequence number alone, because the order is no longer ``priority``."""
+        for key, ranked in list(self._run_queues.items()):
+            run_queue = self._run_queues[key] = SortedList[Group[T]](_by_turn)
+            for group in sorted(ranked, key=_by_seq):
+                group.turn = (UNRANKED, group.turn[1])
+                run_queue.add(group)
 
     def add_held(self, name: str, delta: int) -> None:
-        """Add ``delta``, which may be negative, to a group's number of held or started tasks.
-
-        The queue does not call this for the unnamed group, so its only run queue is "0 held".
-        """
+        """Add ``delta``, which may be negative, to a group's number of held or started tasks."""
         group = self.group_for(name)
         group.held += delta
         self._reposition(group)
 
-    def set_retrying(self, name: str, id_: str, is_retrying: bool) -> None:
-        """Set whether a task of a named group waits for a retry."""
-        if is_retrying == (id_ in self._retrying):
-            return
+    def add_retrying(self, name: str, delta: int) -> None:
+        """Add ``delta``, which may be negative, to a group's number of tasks that wait for a retry."""
         group = self.group_for(name)
-        if is_retrying:
-            self._retrying.add(id_)
-            group.retrying += 1
-        else:
-            self._retrying.remove(id_)
-            group.retrying -= 1
+        group.retrying += delta
         self._reposition(group)
 
     def set_throttled(self, name: str, is_throttled: bool) -> None:
@@ -260,10 +279,13 @@ class GroupedReady(Generic[T]):
 
     def _claimable_count(self, load: _Load) -> int:
         """Return how many tasks can be claimed from a group that has this load and is not throttled."""
-        ready, held, has_limit, is_retrying, _is_twin = load
-        if is_retrying and self._is_strict:
+        ready, held, is_retrying = load
+        free_slots = self._max_held - held
+        if held == _TWIN:
+            return ready
+        if free_slots <= 0 or (is_retrying and self._is_strict):
             return 0
-        return max(0, min(ready, self._max_held - held)) if has_limit else ready
+        return min(free_slots, ready)
 
     def group_for(self, name: str) -> Group[T]:
         """Return a group, creating it if needed."""
@@ -284,89 +306,65 @@ class GroupedReady(Generic[T]):
             self._overhead.size_bytes += GROUP_BYTES
         return twin
 
-    def _next_group(self) -> Group[T]:
-        """Return the next group in round-robin order that is below its limit."""
-        max_held, is_strict = self._max_held, self._is_strict
-        firsts = [
-            run_queue.first()
-            for (held, is_retrying), run_queue in self._run_queues.items()
-            if held < max_held and not (is_retrying and is_strict)
-        ]
-        return firsts[0] if len(firsts) == 1 else min(firsts, key=_by_seq)
-
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
-        """Move a group that has changed to the correct run queue, and update the totals.
+        """Move a group that has changed to its place in the correct run queue, and update the totals.
 
-        ``is_taken`` says that the change was a claim of one of its tasks.
+        It moves to the back if it has just been served (``is_taken``), was in no run queue, or has dropped below its
+        limit. While a group is at its limit, claims skip it and its sequence number falls behind. With that number, it
+        would overtake the waiting groups.
         """
-        before, after = group.recorded_load, group.load()
-        if len(group.ready) == 0 or (group.name in self._throttled and not group.is_twin):
+        ready = len(group.ready)
+        if ready == 0 or (group.name in self._throttled and not group.is_twin):
             self._unschedule(group)
-        elif self._moves_to_back(group, before, after, is_taken):
-            self._last_seq += 1
+            return
+        before, after = group.recorded_load, (ready, group.held, group.retrying > 0)
+        seq = group.turn[1]
+        was_claimable = group.is_scheduled and self._add_to_totals(before, -1) > 0
+        is_claimable = self._add_to_totals(after, 1) > 0
+        if is_taken or not group.is_scheduled or (is_claimable and not was_claimable):
+            self._last_seq = seq = self._last_seq + 1
+        turn, key = (group.ready.rank(), seq), (after[1], after[2])
+        if not group.is_scheduled or turn != group.turn or key != (before[1], before[2]):
             self._dequeue(group)
-            self._enqueue(group, self._last_seq)
-        elif _run_queue_of(after) != _run_queue_of(before):  # it keeps its sequence number
-            self._dequeue(group)
-            self._enqueue(group, group.seq)
-        else:  # the same place in the same run queue
-            self._update_totals(before, -1)
-            self._update_totals(after, 1)
-            group.recorded_load = after
-
-    def _moves_to_back(self, group: Group[T], before: _Load, after: _Load, is_taken: bool) -> bool:
-        """Return whether a group that belongs in a run queue gets a new sequence number, behind all other groups.
-
-        It does if it has just been served, was in no run queue, or has dropped below its limit. While a group is at its
-        limit, claims skip it and its sequence number falls behind. With that number, it would overtake the waiting
-        groups.
-        """
-        if is_taken or not group.is_scheduled:
-            return True
-        was_at_limit = self._claimable_count(before) == 0
-        return was_at_limit and self._claimable_count(after) > 0
+            group.is_scheduled, group.turn = True, turn
+            run_queue = self._run_queues.get(key)
+            if run_queue is None:
+                run_queue = self._run_queues[key] = SortedList(_by_turn)
+            run_queue.add(group)
+        group.recorded_load = after
 
     def _unschedule(self, group: Group[T]) -> None:
-        """Take a group out of its run queue, and forget the group if it counts no task."""
+        """Take a group out of its run queue and the totals, and forget the group if it counts no task."""
+        if group.is_scheduled:
+            self._add_to_totals(group.recorded_load, -1)
         self._dequeue(group)
-        if len(group.ready) == 0 and group.held == 0 and group.retrying == 0:
+        if len(group.ready) == 0 and group.held <= 0 and group.retrying == 0:
             del (self._twins if group.is_twin else self._groups)[group.name]
             self._overhead.size_bytes -= GROUP_BYTES
-
-    def _enqueue(self, group: Group[T], seq: int) -> None:
-        """Put a group into the run queue for its current load."""
-        group.is_scheduled = True
-        group.seq = seq
-        group.recorded_load = group.load()
-        key = _run_queue_of(group.recorded_load)
-        run_queue = self._run_queues.get(key)
-        if run_queue is None:
-            run_queue = self._run_queues[key] = SortedList(_by_seq)
-        run_queue.add(group)
-        self._update_totals(group.recorded_load, 1)
 
     def _dequeue(self, group: Group[T]) -> None:
         """Take a group out of its run queue, if it is in one."""
         if not group.is_scheduled:
             return
-        key = _run_queue_of(group.recorded_load)
+        key = (group.recorded_load[1], group.recorded_load[2])
         run_queue = self._run_queues[key]
         if run_queue.first() is group:
             run_queue.take_first()
         else:
             run_queue.remove(group)
-        if not run_queue:
+        if not run_queue.size:
             del self._run_queues[key]
-        self._update_totals(group.recorded_load, -1)
         group.is_scheduled = False
 
-    def _update_totals(self, load: _Load, sign: int) -> None:
-        """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1)."""
-        self.claimable_total += sign * self._claimable_count(load)
-        if load[4]:  # a twin
-            self.woken_total += sign * load[0]
+    def _add_to_totals(self, load: _Load, sign: int) -> int:
+        """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1). Return its claimable tasks."""
+        claimable = self._claimable_count(load)
+        self.claimable_total += sign * claimable
+        if load[1] == _TWIN:
+            self.woken_total += sign * claimable
         group_count = self._group_count_by_load.get(load, 0) + sign
         if group_count:
             self._group_count_by_load[load] = group_count
         else:
             del self._group_count_by_load[load]
+        return claimable

@@ -29,6 +29,7 @@ from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
 from raftq_cluster.core.tables.task_fields import Work, shared_of, work_of
 from raftq_cluster.core.tables.task_lists import (
     FIFO,
+    PRIORITY,
     RANDOM,
     STRICT,
     WAITING,
@@ -187,6 +188,7 @@ class Queue(Owner):
     """
 
     __slots__ = (
+        "_awaiting_retry",
         "_claim_counts",
         "_expiring",
         "ages",
@@ -250,6 +252,7 @@ class Queue(Owner):
         effective: SettingsRow,
         epoch: int = 0,
         expiring: Deadlines | None = None,
+        overhead: Overhead | None = None,
     ) -> None:
         self.name = name
         self.role: Role = role_of(name)
@@ -275,12 +278,14 @@ class Queue(Owner):
         # Counts of the tasks.
         self.size = 0  # in any state
         self.size_bytes = self.stored_bytes = 0  # as ``value_bytes`` and ``stored_bytes``
-        self.usage, self.overhead = Usage(), Overhead()  # ``State.queue_for`` sets shared ones
+        self.usage = Usage()  # ``State.queue_for`` sets a shared one
+        self.overhead = Overhead() if overhead is None else overhead
         self.held = 0  # under a live lease
         self.started_unheld = 0  # the started workflows that ``held`` does not count
         self.blocked: set[str] = set()  # ``Timers`` keeps these three sets; see ``delayed_by``
         self.retrying: set[str] = set()
         self.suspended: set[str] = set()
+        self._awaiting_retry: set[str] = set()  # see ``set_retrying``
         self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
         self.claimed_once = 0  # a field of its own, because one claim is the common case
         self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
@@ -302,7 +307,7 @@ class Queue(Owner):
                 self, max_held, self.order == STRICT, self.overhead
             )
             assert isinstance(self.ready, ReadyTasks)
-            groups.adopt_ungrouped(self.ready)
+            groups.adopt_ungrouped(self.ready, self.running(), len(self._awaiting_retry))
             self.ready = groups
         return self.groups
 
@@ -311,15 +316,13 @@ class Queue(Owner):
         self.held += delta
         if task.shared.started:  # the limits count it either way
             self.started_unheld -= delta
-        elif task.shared.group:
-            self.use_groups().add_held(task.shared.group, delta)
+        elif self.groups is not None:
+            self.groups.add_held(task.shared.group, delta)
 
     def count_started(self, task: Task, delta: int) -> None:
         """Count a started workflow that is neither ready nor waiting; with a ``delta`` of -1, undo that."""
+        self.use_groups().add_held(task.shared.group, delta)
         self.started_unheld += delta
-        groups = self.use_groups()
-        if task.shared.group:
-            groups.add_held(task.shared.group, delta)
 
     def running(self) -> int:
         """Return how many tasks count toward ``max_running``: those that are held or started."""
@@ -344,9 +347,20 @@ class Queue(Owner):
         self.suspended.discard(task.id)
 
     def set_retrying(self, task: Task, is_retrying: bool) -> None:
-        """Note whether a task that has a group waits for a retry: it is delayed, and was claimed before."""
-        if not task.shared.started:  # otherwise it holds back its group anyway
-            self.use_groups().set_retrying(task.shared.group, task.id, is_retrying)
+        """Note whether a task waits for a retry: it is delayed, and was claimed before."""
+        # A started workflow holds back its group anyway, and a task that has ended is only kept.
+        if (
+            is_retrying == (task.id in self._awaiting_retry)
+            or task.shared.started
+            or task.has_ended()
+        ):
+            return
+        if is_retrying:
+            self._awaiting_retry.add(task.id)
+        else:
+            self._awaiting_retry.remove(task.id)
+        if self.groups is not None:
+            self.groups.add_retrying(task.shared.group, 1 if is_retrying else -1)
 
     def add_ready(self, task: Task, sort_now: bool = True) -> None:
         """Add a ready task. With ``sort_now=False``, the task is left for ``sort_some`` to sort."""
@@ -360,12 +374,14 @@ class Queue(Owner):
         ages, age = self.ages, task.at >> BUCKET_SHIFT
         ages[age] = ages.get(age, 0) + 1
 
-    def sort_some(self, limit: int, group: Group[Task] | None = None) -> int:
-        """Sort up to ``limit`` ready tasks, of ``group`` if given, into the queue's order. Return how many."""
-        count = self.ready.sort_some(limit) if group is None else group.ready.sort_some(limit)
-        # A call that finds nothing to sort proves that all is sorted. With groups it does not, because it looks only at
-        # the next group. So such a queue keeps calling this for each claim, which is cheap.
-        self.is_sorted = not count and self.groups is None
+    def sort_some(self, limit: int, now_ms: int) -> int:
+        """Sort up to ``limit`` ready tasks into the queue's order, for the next claim. Return how many."""
+        if self.groups is not None:
+            # This looks only at the groups that are next, so such a queue keeps calling it for each claim, which is cheap.
+            return self.groups.sort_some(limit, may_start=self._may_start(now_ms))
+        assert isinstance(self.ready, ReadyTasks)
+        count = self.ready.sort_some(limit)
+        self.is_sorted = not count
         return count
 
     def drop_ready(self, task: Task) -> None:
@@ -373,24 +389,35 @@ class Queue(Owner):
         self.ready.remove(task)
         self._uncount_ready(task)
 
+    def take_next(self, prng: Prng, now_ms: int, batch: Group[Task] | None = None) -> Task:
+        """Remove and return the task that a claim gets; see ``groups``. It must exist. The caller sets its ``pos``.
+
+        ``batch`` is a result of ``next_in_batch``.
+        """
+        groups = self.groups
+        if groups is None:
+            task = self.ready.take(prng)
+        else:
+            group = groups.next_group(may_start=self._may_start(now_ms)) if batch is None else batch
+            task = groups.take_of(group, prng)
+        self._uncount_ready(task)
+        return task
+
+    def _may_start(self, now_ms: int) -> bool:
+        """Return whether a claim that is allowed can take any task. If not, it can take only a started workflow."""
+        return not self.woken() or self.allowed_starts(now_ms) > 0
+
     def take_ready(self, prng: Prng) -> Task:
-        """Remove and return the next ready task, which must exist. The caller sets its ``pos``."""
+        """Like ``take_next``, but for one of the ``collectable_count`` tasks, whatever the limits."""
         task = self.ready.take(prng)
         self._uncount_ready(task)
         return task
 
-    def take_of(self, group: Group[Task], prng: Prng) -> Task:
-        """Like ``take_ready``, for a group of ``next_in_batch`` or ``next_at_limit``."""
-        task = self.use_groups().take_of(group, prng)
-        self._uncount_ready(task)
-        return task
-
-    def next_at_limit(self, now_ms: int) -> Group[Task] | None:
-        """Return the twin to claim from, if ``max_running`` or the rate allows only the claims of started workflows."""
-        groups = self.groups
-        if groups is None or not groups.woken_total or self.allowed_starts(now_ms):
-            return None
-        return groups.next_twin()
+    def collectable_count(self) -> int:
+        """Return how many ready tasks can be deleted now if ``gc=`` is due. Those of a throttled group wait for its token."""
+        if self.paused or self.is_closed:
+            return 0
+        return len(self.ready) if self.groups is None else self.groups.scheduled_count()
 
     def next_in_batch(self, group: str, count: int, now_ms: int) -> Group[Task] | None:
         """Return a group in strict order of which a claim has just taken ``count`` tasks, if it may take the next one.
@@ -399,7 +426,6 @@ class Queue(Owner):
         """
         can_extend = (
             self.order == STRICT
-            and group != ""
             and self.use_groups().has_next(group)
             and count < (self.effective.max_running_per_group or maxsize)
             and self.allowed_starts(now_ms) > 0
@@ -507,8 +533,9 @@ class Queue(Owner):
         self.max_running_per_group = 1 if is_strict else effective.max_running_per_group
         self.max_tasks = effective.max_tasks
         self.is_limited = effective.has_limits
-        if self.groups is not None:
-            self.groups.set_limits(self.max_running_per_group or maxsize, is_strict)
+        # The limits for each group apply to the tasks without one too.
+        if self.groups is not None or self.max_running_per_group or effective.rate_per_group:
+            self.use_groups().set_limits(self.max_running_per_group or maxsize, is_strict)
         self.rate = None if effective.rate is None else parse_rate(effective.rate)
         if self.rate is None:
             self.empty_at_us = 0  # so a rate that is set later begins with all its tokens
@@ -517,6 +544,8 @@ class Queue(Owner):
         self.lease_ms = effective.clamp_lease_ms(0)
         order = effective.order or (FIFO if self.made_by_taskq else RANDOM)
         if order != self.order:
+            if self.order == PRIORITY and self.groups is not None:
+                self.groups.drop_ranks()
             self.order = order
             self.order_changes += 1
             self.is_sorted = False
@@ -535,9 +564,9 @@ class Queue(Owner):
 
     def group_free_slots(self, group: str) -> int:
         """Return how many more tasks of a group ``max_running_per_group`` allows to be held."""
-        if self.max_running_per_group is None or not group:
-            return maxsize
-        return self.max_running_per_group if self.groups is None else self.groups.free_slots(group)
+        return (
+            maxsize if self.max_running_per_group is None else self.use_groups().free_slots(group)
+        )
 
     def tokens(self, now_ms: int) -> int:
         """Return how many claims the queue's rate allows now."""

@@ -52,9 +52,8 @@ def wake_ms(rate: Rate, empty_at_us: int) -> int:
 
 def rate_of(settings: SettingsTable, name: str) -> Rate | None:
     """Return the current rate of a queue, or of the group with the key ``name``."""
-    queue, _, group = name.partition(" ")
-    effective = settings.resolve(queue)
-    text = effective.rate_per_group if group else effective.rate
+    effective = settings.resolve(name.partition(" ")[0])
+    text = effective.rate_per_group if is_group_key(name) else effective.rate
     return None if text is None else parse_rate(text)
 
 
@@ -160,10 +159,12 @@ class RateLimits:
             groups.set_throttled(group, group_key(queue.name, group) in self.throttled)
 
     def resume_queue(self, queue: Queue) -> None:
-        """Move the stored ``empty_at_us`` into a new queue, or drop it if the queue has no rate."""
+        """Give a new queue its stored ``empty_at_us`` if it has a rate, and throttle its unnamed group if that has no token."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
         self._remove_bucket(queue.name)
+        if group_key(queue.name, "") in self.throttled:
+            self.prepare_group(queue, "")
 
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""

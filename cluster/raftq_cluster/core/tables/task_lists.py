@@ -29,6 +29,7 @@ STRICT = "strict"  # fifo, and one task of a group at a time; see ``groups``
 DELETED: Final = -1
 # The ``pos`` of the first waiting task; the others have lower ones.
 WAITING: Final = -2
+UNRANKED: Final = -(2**60)  # lower than the rank of any priority; see ``ReadyTasks.rank``
 
 
 # These two are base classes and not protocols, because the compiled build reads the fields of a protocol by name.
@@ -158,6 +159,17 @@ class ReadyTasks(Generic[T]):
             return len(self._items)
         is_current = self._order_changes == self._owner.order_changes
         return len(self._index) if is_current and self._index is not None else 0
+
+    def rank(self) -> int:
+        """Return the negated priority of the next task, which must exist, or ``UNRANKED`` in any other order.
+
+        Tasks that are not all sorted are ``UNRANKED`` too. So their group comes first, and the next claim sorts them.
+        """
+        index, owner = self._index, self._owner
+        if owner.order != PRIORITY or index is None or index.size < len(self._items):
+            return UNRANKED
+        is_current = self._order_changes == owner.order_changes
+        return -index.first().shared.priority if is_current else UNRANKED
 
     def _reset_index(self) -> None:
         """Start an empty index for the queue's current order."""

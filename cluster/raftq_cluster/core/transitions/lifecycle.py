@@ -92,18 +92,18 @@ def lease(  # noqa: C901, PLR0912 - inlined for speed
     claimant: str,
     lease_ms: int,
     needs_serial: bool,
-    group: Group[Task] | None = None,
+    batch: Group[Task] | None = None,
 ) -> Task:
-    """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``group``.
+    """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``batch``.
 
     A ``lease_ms`` of 0 asks for the queue's default. EntroQ's leases are negated, because they have another
     minimum; ``clamp_lease_ms`` makes them positive.
     """
     if state.copies is not None:
         state.save_queue(queue)
-    if not queue.is_sorted and state.sorts_left:
-        state.sorts_left -= queue.sort_some(state.sorts_left, group)
-    task = queue.take_ready(state.prng) if group is None else queue.take_of(group, state.prng)
+    if not queue.is_sorted and state.sorts_left and batch is None:  # a batch is sorted already
+        state.sorts_left -= queue.sort_some(state.sorts_left, state.now_ms)
+    task = queue.take_next(state.prng, state.now_ms, batch)
     state.touched.append(task.seq)
     if state.copies is not None:
         state.save(task)
@@ -135,7 +135,7 @@ def lease(  # noqa: C901, PLR0912 - inlined for speed
     if task.serial:
         queue.serials[task.serial] = task
     state.timers.add(task)
-    if task.shared.group or task.shared.kind == WORKFLOW:
+    if queue.groups is not None or task.shared.kind == WORKFLOW:
         queue.count_held(task, 1)
         state.note_workflow_start(task)
     else:
@@ -163,12 +163,12 @@ def delete(
         job_history.record_event(state, kind, task, claimant)
     if task.pos <= WAITING:  # ``take_out`` inlined
         state.timers.remove(task)
-        if not (task.shared.group or task.shared.started):
-            queue.held -= 1 if has_lease else 0  # ``count_held`` inlined
-        elif has_lease:
-            queue.count_held(task, -1)
-        else:
+        if not has_lease:
             queue.set_retrying(task, False)
+        elif queue.groups is None:
+            queue.held -= 1  # ``count_held`` inlined
+        else:
+            queue.count_held(task, -1)
     else:
         state.drop_ready(task)
     if (task.shared.optional or task.id in state.links.dependents) and not task.has_ended():

@@ -56,7 +56,7 @@ def _make_due_tasks_ready(state: State) -> None:
             task.queue.count_held(task, -1)
             kind = EXPIRED
             job_history.record_event(state, EXPIRED, task, task.work.claimant)
-        elif task.shared.group:
+        else:
             task.queue.set_retrying(task, False)
         if task.shared.optional:
             owned_logs.end_suspension(state, task)

@@ -24,6 +24,9 @@ from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIN
 from raftq_cluster.service.diagnostics.waiting_reasons import (
     UNSERVED_MS,
     is_waiting_for_workers,
+    lacks_pool,
+    of_pool,
+    pool_advice,
     reason_of,
     restart_advice,
     seen_at,
@@ -71,11 +74,13 @@ async def find_problems(
     workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if is_waiting_for_workers(queue, now_ms)]
     unserved = await unserved_queues(service, claimable, workers, now_ms)
+    without_pool = [queue for queue in claimable if lacks_pool(queue, workers)]
     maybe_late = [
         queue
         for queue in queues
         if queue not in unserved
         and queue.oldest_ready_at is not None
+        and queue not in without_pool
         and not (queue.paused or _waits_for_workflows(queue))
     ]
     stuck, explained = await workflow_problems(service, now_ms, only)
@@ -84,6 +89,7 @@ async def find_problems(
         *(write_problems if status.leader else ()),  # ``node_problems`` reports a missing leader
         *await capacity_problems(service, status, now_ms),
         *_unserved_queue_problems(unserved),
+        *_pool_problems(without_pool),
         *await task_problems(service, status, now_ms, only, explained),
         *stuck,
         *await _late_queue_problems(service, maybe_late, now_ms),
@@ -114,12 +120,27 @@ def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Ite
         yield Problem(
             kind="no_worker",
             severity="critical",
-            what=f"No worker is polling {largest.name}{others}",
+            what=f"No worker{of_pool(largest)} is polling {largest.name}{others}",
             why=f"The last worker has exited: {place_of(worker.name)}.",
             do=restart_advice(worker.name),
             since=seen_at(worker),
             tasks=sum(queue.ready for queue in queues),
             queue=largest.name,
+        )
+
+
+def _pool_problems(queues: Sequence[QueueStats]) -> Iterator[Problem]:
+    """Report the queues whose pool has never had a worker."""
+    for queue in queues[:MAX_PROBLEMS_PER_KIND]:
+        yield Problem(
+            kind="no_worker",
+            severity="critical",
+            what=f"No worker{of_pool(queue)} is polling {queue.name}",
+            why="Workers of other pools do not run its jobs.",
+            do=pool_advice(queue),
+            since=queue.oldest_ready_at or 0,
+            tasks=queue.ready,
+            queue=queue.name,
         )
 
 

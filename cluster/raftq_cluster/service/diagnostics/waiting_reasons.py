@@ -268,17 +268,18 @@ async def _blocking_group_limit(
     service: ServiceApi, queue: QueueStats, group: str, now_ms: int
 ) -> Reason | None:
     limit, rate = queue.max_running_per_group, queue.rate_per_group
-    if not group or (limit is None and rate is None):
+    if limit is None and rate is None:
         return None
     claimed, next_at = (await service.read(GroupUse(queue.name, group), stale=True)).value
+    group = f"the group {group}" if group else "the default group (no group=)"
     if limit is not None and claimed >= limit:
-        text = f"{_running_text(claimed, f'the group {group}')}, which is its concurrency limit"
+        text = f"{_running_text(claimed, group)}, which is its concurrency limit"
         if queue.order == "strict":
-            text = f"the order is strict, and another task of the group {group} is running or waits for its retry"
+            text = f"the order is strict, and another task of {group} is running or waits for its retry"
         return Reason(code="max_running_per_group", text=text)
     if next_at > now_ms:
         next_in = format_duration(next_at - now_ms)
-        text = f"the rate limit of the group {group} is {rate}, and the next claim is allowed in {next_in}"
+        text = f"the rate limit of {group} is {rate}, and the next claim is allowed in {next_in}"
         return Reason(code="rate_per_group", text=text, until=next_at)
     return None
 
@@ -291,13 +292,14 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
     if queue in unserved:
         last = unserved[queue]
         ended = f"the last one ended {format_duration(now_ms - seen_at(last))} ago: {last.name}"
-        text = f"no worker is polling {name}; {ended}"
+        text = f"no worker{of_pool(queue)} is polling {name}; {ended}"
         return Reason(code="no_worker", text=text, do=restart_advice(last.name))
     has_live_worker = any(name in worker.queues and not worker.ended_at for worker in workers)
     if not queue.claimed and not has_live_worker:
         # The queue has never had a worker, or its last one ended too recently for the queue to count as unserved.
         do = "start a worker for it with raftq work, unless these are external jobs"
-        return Reason(code="no_worker", text=f"no worker is polling {name}", do=do)
+        text = f"no worker{of_pool(queue)} is polling {name}"
+        return Reason(code="no_worker", text=text, do=pool_advice(queue) if queue.pool else do)
     do = "start more workers, or raise their --concurrency"
     if not queue.claimed:
         return Reason(code="busy", text=f"the workers for {name} are busy with other tasks", do=do)
@@ -313,6 +315,22 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
         text = f"{text}, the first for {format_duration(now_ms - since)}"
         do = f"{do}; or see what the first is doing: {command_line('raftq get', oldest_id)}"
     return Reason(code="busy", text=text, do=do)
+
+
+def lacks_pool(queue: QueueStats, workers: Sequence[WorkerStatus]) -> bool:
+    """Return whether a queue needs the workers of a pool, and has not had one that is still listed."""
+    is_served = queue.claimed or any(queue.name in worker.queues for worker in workers)
+    return bool(queue.pool) and role_of(queue.name) == "work" and not is_served
+
+
+def of_pool(queue: QueueStats) -> str:
+    """Return " of the pool NAME", or "" for the default pool."""
+    return f" of the pool {queue.pool}" if queue.pool else ""
+
+
+def pool_advice(queue: QueueStats) -> str:
+    """Return the advice for an operator whose queue has no worker of its pool."""
+    return f"start one: raftq work MODULE --pool {queue.pool}"
 
 
 def restart_advice(worker: str) -> str:

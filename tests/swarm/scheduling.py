@@ -1,0 +1,216 @@
+"""The reference model of the rule that decides which task is next, and episodes that are about tenants.
+
+``next_tasks`` is the rule. It works on a plain list of tasks, and uses none of the machine's run queues or counts. Only
+the rate tokens come from the machine, because ``guarantees`` checks those.
+
+A *lane* is the tasks of one group in one queue that are started workflows, or those that are not. Lanes take turns. The
+manual does not promise whether a lane keeps its turn when its tasks change, so the model keeps a range for its position.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.tables.groups import Group
+from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.transitions import lifecycle
+from tests.swarm.binding import HOLDER
+from tests.swarm.steps import Entry, require
+
+_GROUPS: Final = ("", "g", "h", "i")
+_MAX_TASKS: Final = 9  # the drawer deletes beyond that, so that episodes stay quick
+
+
+class Lane(NamedTuple):
+    queue: str
+    group: str
+    is_started: bool
+
+
+class _Turn(NamedTuple):
+    """When a lane has last gone to the back: at one of the observations from ``earliest`` to ``latest``."""
+
+    earliest: int
+    latest: int
+    tasks: set[Any]  # if one of these changes, the lane may go to the back
+    is_open: bool
+
+
+def _lane_of(task: Task) -> Lane:
+    return Lane(task.queue.name, task.shared.group, task.shared.started)
+
+
+def _is_running(task: Task) -> bool:
+    return task.is_held() or task.shared.started
+
+
+class SchedulingModel:
+    """Run each operation in ``checking_claims``, and call ``observe`` after it."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._clock = 0  # counts observations
+        self._turns: dict[Lane, _Turn] = {}
+
+    def start_over(self) -> None:
+        """Forget whose turn it is, after an import or a move."""
+        self._turns = {}
+        self.observe()
+
+    def next_tasks(self, queue: Queue, *, is_sorted: bool = True) -> list[Task]:
+        """Return the tasks of which the next claim must get one. Without ``is_sorted``, ignore the order."""
+        tasks = [task for task in self._machine.tasks.values() if task.queue is queue]
+        lanes = defaultdict[Lane, list[Task]](list)
+        for task in tasks:
+            lane = _lane_of(task)
+            if task.pos >= 0 and self._queue_allows(lane, tasks) and self._is_open(lane, tasks):
+                lanes[lane].append(task)
+        if not (lanes and is_sorted):
+            return [task for own in lanes.values() for task in own]
+        if queue.order == "priority":
+            highest = max(task.shared.priority for own in lanes.values() for task in own)
+            urgent = {
+                lane: [it for it in lanes[lane] if it.shared.priority == highest] for lane in lanes
+            }
+            lanes = defaultdict(list, {lane: own for lane, own in urgent.items() if own})
+        longest = min(self._turns[lane].latest for lane in lanes)
+        in_turn = [own for lane, own in lanes.items() if self._turns[lane].earliest <= longest]
+        if queue.order == "random":
+            return [task for own in in_turn for task in own]
+        return [min(own, key=lambda task: task.seq) for own in in_turn]
+
+    def _queue_allows(self, lane: Lane, tasks: list[Task]) -> bool:
+        queue, now_ms = self._machine.queues[lane.queue], self._machine.now_ms
+        settings = queue.effective
+        if settings.paused or queue.has_overdue_task(now_ms):
+            return False
+        is_full = settings.max_running and sum(map(_is_running, tasks)) >= settings.max_running
+        return lane.is_started or (not is_full and queue.tokens(now_ms) > 0)
+
+    def _is_open(self, lane: Lane, tasks: list[Task]) -> bool:
+        """Return whether nothing that concerns only its group holds a lane back."""
+        if lane.is_started:
+            return True
+        if f"{lane.queue} {lane.group}" in self._machine.rate_limits.throttled:
+            return False
+        settings = self._machine.queues[lane.queue].effective
+        own = [task for task in tasks if task.shared.group == lane.group]
+        if settings.order == "strict":
+            retrying = [it for it in own if it.pos < 0 and it.work.claims and not it.has_ended()]
+            return not (retrying or any(map(_is_running, own)))
+        limit = settings.max_running_per_group
+        return limit is None or sum(map(_is_running, own)) < limit
+
+    def observe(self, served: Lane | None = None) -> None:
+        """Update the turns. A lane goes to the back when it is ``served``, and when it gets its first ready task."""
+        self._clock = now = self._clock + 1
+        turns, all_tasks = {}, self._machine.tasks.values()
+        for lane in {_lane_of(task) for task in all_tasks if task.pos >= 0}:
+            queue = self._machine.queues[lane.queue]
+            own = [it for it in all_tasks if it.queue is queue and it.shared.group == lane.group]
+            has_limit, is_open = queue.max_running_per_group is not None, self._is_open(lane, own)
+            tasks = {(it, it.version, it.at, it.pos >= 0) for it in own if it.pos >= 0 or has_limit}
+            old = self._turns.get(lane)
+            if old is None or lane == served:
+                turns[lane] = _Turn(now, now, tasks, is_open)
+            else:
+                keeps_turn = old.is_open and is_open and old.tasks <= tasks
+                turns[lane] = _Turn(old.earliest, old.latest if keeps_turn else now, tasks, is_open)
+        self._turns = turns
+
+    @contextmanager
+    def checking_claims(self) -> Iterator[None]:
+        """Compare each task that is claimed in this context with the model."""
+        lease = lifecycle.lease
+        lifecycle.lease = partial(self._lease, lease)
+        try:
+            yield
+        finally:
+            lifecycle.lease = lease
+
+    def _lease(self, lease: Any, machine: Machine, queue: Queue, *arguments: Any) -> Task:
+        is_batch = isinstance(arguments[-1], Group)  # ``guarantees`` checks those
+        self.observe()
+        allowed, expected = self.next_tasks(queue, is_sorted=False), self.next_tasks(queue)
+        lanes = {task: _lane_of(task) for task in queue.ready}
+        task: Task = lease(machine, queue, *arguments)
+        if not is_batch:
+            require(task in allowed, "a claim ignores a limit or a pause", task.row())
+            # After a change of the order, one entry sorts only so many tasks.
+            is_right = task in expected or not self._machine.sorts_left
+            require(
+                is_right, "a claim differs from the model", task.row(), [it.id for it in expected]
+            )
+        self.observe(lanes[task])
+        return task
+
+    def check_exhausted(self, names: tuple[str, ...]) -> None:
+        """Check a claim that has got fewer tasks than it has asked for."""
+        for queue in filter(None, map(self._machine.queues.get, names)):
+            missed = [task.id for task in self.next_tasks(queue, is_sorted=False)]
+            require(not missed, "a claim misses a task that may run", missed)
+
+
+class TenantDrawer:
+    """Keeps a backlog of several groups in ``/a``. It has random numbers of its own, so that other episodes stay as they are."""
+
+    def __init__(self, seed: int, machine: Machine) -> None:
+        self._random = Random(f"tenants {seed}")
+        self._pick: Any = self._random.choice
+        self._machine = machine
+        self._kinds = self._pick(([PLAIN_TASK], [PLAIN_TASK, WORKFLOW]))
+
+    def entry(self) -> Entry:
+        """Insert, claim, finish or release tasks, or change the settings."""
+        usual = (self._insert, self._insert, self._claim, self._claim, self._finish, self._finish)
+        draws = self._random.choices((*usual, self._configure), k=3)
+        operations = [
+            draw()
+            for draw in (draws if "/a" in self._machine.queues else [self._configure, self._insert])
+        ]
+        return Entry([operations], self._pick((0, 0, 0, 100, 500)))
+
+    def _configure(self) -> op.Configure:
+        pick = self._pick
+        values = {"max_running": (1, 3), "max_running_per_group": (1, 2), "rate": ("2/s", "9/s"), "rate_per_group": ("2/s", "1/h")}  # fmt: skip
+        limits = {name: pick(values[name]) for name in values if self._random.random() < 0.25}
+        order = pick((None, "fifo", "strict", "priority", "priority", "priority"))
+        return op.Configure(
+            op.CONFIGURE, (), "/a", order, pick((None,) * 9 + (True,)), None, **limits
+        )
+
+    def _insert(self) -> op.Modify:
+        pick = self._pick
+        inserts = [
+            op.Insert("/a", "", is_new_id=True, group=pick(_GROUPS), priority=pick((0, 0, 1, -1)), kind=pick(self._kinds))
+            for _ in range(min(4, _MAX_TASKS - len(self._machine.tasks)))
+        ]  # fmt: skip
+        return op.Modify(op.MODIFY, (), "", inserts) if inserts else self._finish()
+
+    def _claim(self) -> op.Claim:
+        return op.Claim(op.CLAIM, (), "w1", ("/a",), 30_000, self._pick((1, 1, 2, 3)), False)
+
+    def _finish(self) -> op.Modify:
+        """Delete or release a task, mostly a held one. A workflow starts with its release."""
+        pick, tasks = self._pick, list(self._machine.tasks.values())
+        held = [task for task in tasks if task.is_held()]
+        if not tasks or self._random.random() < (0.5 if held else 0.7):
+            deletes = (
+                [op.Delete(pick(held or tasks).id, 0, op.DeleteOptions(force=True))]
+                if tasks
+                else []
+            )
+            return op.Modify(op.MODIFY, (), HOLDER, deletes=deletes)
+        task = pick(held or tasks)
+        change = op.Change(
+            task.id, 0, None, op.DELAY, pick((0, 0, 300)), priority=pick((None, None, 1))
+        )
+        starts = held and task.shared.kind == WORKFLOW
+        more = op.More(appends=[op.Append(task.id, 0, 0, b"1")]) if starts else ()
+        return op.Modify(op.MODIFY, (), HOLDER, changes=[change], more=more)
