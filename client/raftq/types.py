@@ -27,6 +27,7 @@ from raftq.wire.events import (
     SeriesReply,
     TaskEventsReply,
 )
+from raftq.wire.groups import Group
 from raftq.wire.history import Attempt, Gap, Period, RecordedSignal, Retry, StatsReply, Step
 from raftq.wire.jobs import ActionResult, JobCounts
 from raftq.wire.journal.entries import (
@@ -70,6 +71,7 @@ __all__ = [
     "Failure",
     "FailureReply",
     "Gap",
+    "Group",
     "JobCounts",
     "LogPage",
     "LogRecord",

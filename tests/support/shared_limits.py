@@ -22,6 +22,8 @@ WITH_SHARE: Final = {
     "service.quotas.slow_requests.MAX_IN_PROGRESS": "test_quotas_keep_other_client_working_beside_greedy_one",
     "service.quotas.slow_requests.MAX_THREADS": "test_quotas_keep_other_client_working_beside_greedy_one",
     "service.events.reader_scheduler.MAX_CPU_FRACTION": "test_quotas_keep_other_client_working_beside_greedy_one",
+    "core.tables.pauses.MAX_PAUSES": "test_pauses_and_snoozes_have_share_for_each_prefix",
+    "core.tables.pauses.MAX_PREFIX_PAUSES": "test_pauses_and_snoozes_have_share_for_each_prefix",
     "core.tables.rate_tokens.MAX_KEPT": "test_rate_state_of_large_prefix_is_dropped_first",
     "core.tables.settings.MAX_PATTERNS": "test_settings_have_share_and_reserve",
     "history.deletions.MAX_DELETION_BYTES": "test_delete_has_share_of_small_part_of_store",
@@ -88,6 +90,8 @@ _NOT_SHARED: Final = """
     backends.values.source MAX_DAMAGED
     backends.state_import MAX_IN_FLIGHT
     core.field_types MAX_NUMBER
+    core.handlers.group_stats MAX_SCANNED
+    core.handlers.parents MAX_ANCESTORS
     core.handlers.leases MAX_CLAIM_BYTES
     core.handlers.inbox MAX_UNREAD_BYTES
     core.handlers.prefix_moves MAX_DROPPED

@@ -49,7 +49,7 @@ _KEY_WINDOW_MS: Final = 300_000
 _MAX_GRACE_MS: Final = 30_000
 # Not from clients, or from the PostgreSQL backend, which has no shards.
 _KEYED: Final = frozenset({
-    op.CLAIM, op.MODIFY, op.RENEW, SETTLE, op.CONFIGURE, op.CHANGE_SETTINGS, op.CLAIM_DOCS,
+    op.CLAIM, op.MODIFY, op.RENEW, SETTLE, op.CONFIGURE, op.CHANGE_SETTINGS, op.CLAIM_DOCS, op.PAUSE_GROUP,
 })  # fmt: skip
 _PASS_THE_FENCE: Final = {
     op.MOVE_PREFIX,
@@ -201,6 +201,7 @@ class GuaranteeChecker:
         self._needs.check(operation, outcome, before)
         self._inbox.check(operation, outcome)
         self._live_limits.check(operation, outcome)
+        self._scheduling.check_pauses(operation, outcome, before)
         self._scheduling.observe()
         self._history_seen, self._declared = len(self._history), _with_history(machine)
         return before, after
@@ -575,7 +576,7 @@ class GuaranteeChecker:
     def _rate(self, queue: str, group: str | None) -> Rate | None:
         settings = self._machine.settings.resolve(queue)
         text = settings.rate if group is None else settings.rate_per_group
-        return None if text is None else parse_rate(text)
+        return None if text is None else parse_rate(text, settings.burst)
 
     def _spend(self, row: TaskRow) -> None:
         """Take a token from the buckets of a claimed task's queue and group. A bucket is full when its rate changes."""

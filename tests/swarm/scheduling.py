@@ -11,12 +11,16 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import starmap
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.names import MAX_SNOOZE_MS
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW
 from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.tables.groups import Group
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.transitions import lifecycle
@@ -57,11 +61,64 @@ class SchedulingModel:
         self._machine = machine
         self._clock = 0  # counts observations
         self._turns: dict[Lane, _Turn] = {}
+        # Queue, group (None for all) and whether it is a snooze -> its end, or 0.
+        self._pauses: dict[tuple[str, str | None, bool], int] = {}
 
     def start_over(self) -> None:
         """Forget whose turn it is, after an import or a move."""
-        self._turns = {}
+        self._turns, self._pauses = {}, self._stored_pauses()
         self.observe()
+
+    def _stored_pauses(self) -> dict[tuple[str, str | None, bool], int]:
+        machine = self._machine
+        return {
+            it[:3]: it.until
+            for it in machine.pauses.rows()
+            if not machine.prefixes.is_away(it.queue)
+        }
+
+    def check_pauses(self, operation: Any, outcome: Any, before: dict[str, TaskRow]) -> None:
+        """Check that exactly those groups and queues are paused or snoozed that should be, after an operation or none."""
+        machine, stored = self._machine, self._stored_pauses()
+        if operation is not None and not isinstance(outcome, Refused):
+            self._follow(operation, before)
+        # One entry ends only so many of those that are due.
+        due = [key for key, until in self._pauses.items() if 0 < until <= machine.now_ms]
+        for key in due:
+            if key not in stored:
+                del self._pauses[key]
+        require(stored == self._pauses, "the pauses differ from the model", stored, self._pauses)
+        is_working = machine.import_progress is not None or machine.is_behind()
+        require(is_working or stored.keys().isdisjoint(due), "a pause does not end", stored)
+
+    def _follow(self, operation: Any, before: dict[str, TaskRow]) -> None:
+        now_ms, pauses = self._machine.now_ms, self._pauses
+        if operation[0] == op.PAUSE_GROUP:
+            pause = op.PauseGroup(*operation)
+            if pause.is_paused:
+                pauses[pause.queue, pause.group, False] = pause.ms and now_ms + pause.ms
+            else:
+                self._pauses = {
+                    it: pauses[it] for it in pauses if it[:2] != (pause.queue, pause.group)
+                }
+        elif operation[0] == op.CHANGE_SETTINGS:
+            fields, settings = operation[2], op.Configure(*operation[3])
+            if "paused" in fields and not settings.paused:
+                self._pauses = {
+                    it: pauses[it]
+                    for it in pauses
+                    if it[1] is not None or not matches(settings.pattern, it[0])
+                }
+        for change in starmap(op.Change, op.inserts_and_changes(operation)[1]):
+            if scope := op.ChangeOptions(*change.options).snooze:
+                row, caller = before[change.id], operation[2] or op.ANONYMOUS
+                require(row.version and row.claimant == caller, "a snooze has no lease", row)
+                key = (row.queue, row.group if scope == "group" else None, True)
+                if change.ms:
+                    pauses[key] = max(pauses.get(key, 0), now_ms + min(change.ms, MAX_SNOOZE_MS))
+
+    def _is_paused(self, queue: str, group: str | None) -> bool:
+        return (queue, group, False) in self._pauses or (queue, group, True) in self._pauses
 
     def next_tasks(self, queue: Queue, *, is_sorted: bool = True) -> list[Task]:
         """Return the tasks of which the next claim must get one. Without ``is_sorted``, ignore the order."""
@@ -88,13 +145,15 @@ class SchedulingModel:
     def _queue_allows(self, lane: Lane, tasks: list[Task]) -> bool:
         queue, now_ms = self._machine.queues[lane.queue], self._machine.now_ms
         settings = queue.effective
-        if settings.paused or queue.has_overdue_task(now_ms):
+        if settings.paused or self._is_paused(lane.queue, None) or queue.has_overdue_task(now_ms):
             return False
         is_full = settings.max_running and sum(map(_is_running, tasks)) >= settings.max_running
         return lane.is_started or (not is_full and queue.tokens(now_ms) > 0)
 
     def _is_open(self, lane: Lane, tasks: list[Task]) -> bool:
         """Return whether nothing that concerns only its group holds a lane back."""
+        if self._is_paused(lane.queue, lane.group):
+            return False
         if lane.is_started:
             return True
         if f"{lane.queue} {lane.group}" in self._machine.rate_limits.throttled:
@@ -167,9 +226,9 @@ class TenantDrawer:
         self._kinds = self._pick(([PLAIN_TASK], [PLAIN_TASK, WORKFLOW]))
 
     def entry(self) -> Entry:
-        """Insert, claim, finish or release tasks, or change the settings."""
+        """Insert, claim, finish or release tasks, change the settings, or pause or resume."""
         usual = (self._insert, self._insert, self._claim, self._claim, self._finish, self._finish)
-        draws = self._random.choices((*usual, self._configure), k=3)
+        draws = self._random.choices((*usual, self._configure, self._pause), k=3)
         operations = [
             draw()
             for draw in (draws if "/a" in self._machine.queues else [self._configure, self._insert])
@@ -178,11 +237,22 @@ class TenantDrawer:
 
     def _configure(self) -> op.Configure:
         pick = self._pick
-        values = {"max_running": (1, 3), "max_running_per_group": (1, 2), "rate": ("2/s", "9/s"), "rate_per_group": ("2/s", "1/h")}  # fmt: skip
+        values = {"max_running": (1, 3), "max_running_per_group": (1, 2), "rate": ("2/s", "9/s"), "rate_per_group": ("2/s", "1/h"), "burst": (1, 3)}  # fmt: skip
         limits = {name: pick(values[name]) for name in values if self._random.random() < 0.25}
         order = pick((None, "fifo", "strict", "priority", "priority", "priority"))
         return op.Configure(
             op.CONFIGURE, (), "/a", order, pick((None,) * 9 + (True,)), None, **limits
+        )
+
+    def _pause(self) -> op.PauseGroup | op.ChangeSettings:
+        pick = self._pick
+        if self._random.random() < 0.2:
+            resumed = op.Configure(op.CONFIGURE, (), pick(("/a", "/*")), None, None, None)
+            return op.ChangeSettings(op.CHANGE_SETTINGS, (), ("paused",), resumed)
+        header = pick(((), op.RequestHeader(f"pause {self._machine.index}")))
+        is_paused, ms = self._random.random() < 0.5, pick((0, 200, 200))
+        return op.PauseGroup(
+            op.PAUSE_GROUP, header, "/a", pick(_GROUPS), is_paused, ms, "why", "ada"
         )
 
     def _insert(self) -> op.Modify:
@@ -211,6 +281,12 @@ class TenantDrawer:
         change = op.Change(
             task.id, 0, None, op.DELAY, pick((0, 0, 300)), priority=pick((None, None, 1))
         )
+        if self._random.random() < 0.4:
+            scope = pick(("group", "group", "group", "queue"))
+            ms = pick((0, 300, 300, 700, 700, 2 * MAX_SNOOZE_MS))
+            change = change._replace(
+                ms=ms, options=op.ChangeOptions(snooze=scope, snooze_reason="429")
+            )
         starts = held and task.shared.kind == WORKFLOW
         more = op.More(appends=[op.Append(task.id, 0, 0, b"1")]) if starts else ()
         return op.Modify(op.MODIFY, (), HOLDER, changes=[change], more=more)

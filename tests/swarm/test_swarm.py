@@ -27,6 +27,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
+from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.queue import Queue
@@ -496,6 +497,13 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         " or self.max_running_per_group or effective",
         " or effective",
         "a claim ignores a limit",
+        6,
+    ),
+    "a new queue forgets its pauses": (
+        State.prepare_group,
+        "if self.pauses.size",
+        "if False",
+        "a claim ignores a limit or a pause",
         6,
     ),
     "a retry runs again": (

@@ -16,6 +16,7 @@ from raftq.cli.documents import (
     doc_document,
     document_of,
     function_counts_document,
+    group_document,
     job_counts_document,
     job_document,
     schedule_document,
@@ -210,8 +211,8 @@ def _oldest_ready_age(queue: "Queue", now_ms: int) -> str:
 
 def _queue_state(queue: "Queue", _now_ms: int) -> str:
     full = isinstance(queue.max_tasks, int) and queue.tasks >= queue.max_tasks
-    if queue.paused:
-        return "paused, full" if full else "paused"
+    if queue.paused or queue.snoozed_until:
+        return ("paused" if queue.paused else "snoozed") + (", full" if full else "")
     return "full" if full else "open"
 
 
@@ -238,6 +239,19 @@ QUEUES: Final = TableLayout(
         Column("paused", "STATE", _queue_state),
     ),
     document=document_of,
+)
+GROUPS: Final = TableLayout(
+    noun="group",
+    key="name",
+    columns=(
+        Column("queue", "JOB", _field("queue"), min_chars=16),
+        Column("name", "GROUP", lambda group, _now_ms: printable(group.name) or "(none)"),
+        _number_column("ready", "WAITING"),
+        _number_column("running", "RUNNING"),
+        Column("oldest_ready_at", "OLDEST WAIT", _oldest_ready_age, right=True),
+        Column("reason", "HELD BACK", _field("reason"), min_chars=24, only_if_any=True),
+    ),
+    document=group_document,
 )
 WORKERS: Final = TableLayout(
     noun="worker",

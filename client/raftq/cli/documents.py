@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from msgspec import Struct
 
     from raftq import Doc, Task
+    from raftq.wire.groups import Group
     from raftq.wire.jobs import JobCounts
     from raftq.wire.membership import ClusterReply
     from raftq.wire.verification import VerifyReply
@@ -25,7 +26,7 @@ _JOB_COUNT_FIELDS: Final = (
 _TIME_FIELDS: Final = frozenset(
     {
         "since", "last_seen_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",
-        "unused_since", "orphaned_since", "first", "last", "next_claim_at",
+        "unused_since", "orphaned_since", "first", "last", "next_claim_at", "snoozed_until",
     }
 )  # fmt: skip
 # Times in which 0 means unknown or not applicable. It is printed as null.
@@ -145,6 +146,11 @@ def function_counts_document(counts: "JobCounts") -> Document:
 def job_counts_document(counts: "JobCounts") -> Document:
     """Describe how many jobs of a queue are in each state, and whether it is paused."""
     return function_counts_document(counts) | {"paused": bool(counts.queue and counts.queue.paused)}
+
+
+def group_document(group: "Group") -> Document:
+    """Describe the backlog of a group, and what holds it back."""
+    return document_of(group) | {"until": rfc3339(group.until) if group.until else None}
 
 
 def about_shard(reply: "ClusterReply | VerifyReply", message: str) -> str:

@@ -94,6 +94,13 @@ from raftq.wire.events import (
     TaskEventsRequest,
 )
 from raftq.wire.formats import encode
+from raftq.wire.groups import (
+    Group,
+    GroupsReply,
+    GroupsRequest,
+    PauseGroupRequest,
+    ResumeGroupRequest,
+)
 from raftq.wire.job_header import ValueMeta
 from raftq.wire.journal.signals import UNAWAITED
 from raftq.wire.membership import ClusterReply
@@ -491,6 +498,39 @@ class AsyncClient:
             if value is not None:
                 setattr(request, name, value)
         await self._calls.change("configure", request, ConfigureReply, idempotency_key)
+
+    async def groups(self, queue: str, *, limit: int = 20) -> list[Group]:
+        """Return the groups of a queue that have the most ready tasks, the largest first, with what holds each back."""
+        return (
+            await self._calls.reply("groups", GroupsRequest(queue=queue, limit=limit), GroupsReply)
+        ).groups
+
+    async def pause_group(
+        self,
+        queue: str,
+        group: str,
+        *,
+        duration: Duration = 0,
+        reason: str = "",
+        idempotency_key: str = "",
+    ) -> None:
+        """Stop claims of a group's tasks in a queue, for ``duration``, or if that is 0, until :meth:`resume_group`.
+
+        The group ``""`` is the tasks without one. ``reason``, of up to 200 characters, is shown with the tasks that wait.
+        """
+        request = PauseGroupRequest(
+            queue=queue,
+            group=group,
+            duration_ms=duration_ms(duration),
+            reason=reason,
+            claimant=self.claimant,
+        )
+        await self._calls.change("pause_group", request, ConfigureReply, idempotency_key)
+
+    async def resume_group(self, queue: str, group: str, *, idempotency_key: str = "") -> None:
+        """End the pause of a group, and its snooze. To end the snooze of a whole queue, call ``configure(queue, paused=None)``."""
+        request = ResumeGroupRequest(queue=queue, group=group, claimant=self.claimant)
+        await self._calls.change("resume_group", request, ConfigureReply, idempotency_key)
 
     # --- docs -----------------------------------------------------------------------------------
 

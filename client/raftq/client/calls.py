@@ -494,6 +494,8 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         status=_optional_json(change.status),
         force=change.force,
         result=_optional_json(change.result),
+        snooze=change.snooze,
+        snooze_reason=change.snooze_reason,
     )
 
 

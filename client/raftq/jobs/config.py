@@ -17,7 +17,14 @@ from raftq.worker.worker import MAX_ATTEMPTS
 
 # The options of a run on a worker of raftq, and those that are stored as settings of the function's queue.
 RUN_OPTIONS: Final = frozenset({"attempts", "backoff", "retry_on", "retry_if", "timeout", "pool"})
-_LIMITS: Final = ("max_running", "max_running_per_group", "rate", "rate_per_group", "order")
+_LIMITS: Final = (
+    "max_running",
+    "max_running_per_group",
+    "rate",
+    "rate_per_group",
+    "burst",
+    "order",
+)
 DEFAULT_POOL: Final = "default"  # of the functions and workers that name no pool
 
 
@@ -45,6 +52,7 @@ class JobOptions(WorkflowOptions, total=False):
 
     rate: str | None
     rate_per_group: str | None
+    burst: int | None
     order: Order | None
     external: bool
 
@@ -65,6 +73,7 @@ class JobConfig:
     rate: str | None = None
     max_running_per_group: int | None = None
     rate_per_group: str | None = None
+    burst: int | None = None
     order: Order | None = None
     pool: str = DEFAULT_POOL
     schedule: Schedule | None
@@ -121,6 +130,7 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         rate=options.get("rate"),
         max_running_per_group=options.get("max_running_per_group"),
         rate_per_group=options.get("rate_per_group"),
+        burst=options.get("burst"),
         order=options.get("order"),
         pool=options.get("pool", DEFAULT_POOL),
         schedule=_schedule_of(options.get("schedule", ""), options.get("timezone", "UTC")),
@@ -146,11 +156,13 @@ def _check_limits(queue: str, config: JobConfig) -> None:
     order = config.order
     if order is not None and order not in get_args(Order):
         raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
-    for limit in (config.max_running, config.max_running_per_group):
+    for limit in (config.max_running, config.max_running_per_group, config.burst):
         if limit is not None and not (isinstance(limit, int) and limit >= 1):
             raise ValueError(
-                f"{queue}: max_running= and max_running_per_group= must be integers of 1 or more"
+                f"{queue}: max_running=, max_running_per_group= and burst= must be integers of 1 or more"
             )
+    if config.burst and not (config.rate or config.rate_per_group):
+        refuse_options(["burst"], queue, "it has no rate= or rate_per_group=")
     for rate in (config.rate, config.rate_per_group):
         if rate is not None and not re.match(RATE_PATTERN, str(rate)):
             raise ValueError(f"{queue}: {INVALID_RATE_MESSAGE}")

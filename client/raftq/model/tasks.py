@@ -175,6 +175,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         status: object = UNSET,
         force: bool = False,
         result: object = UNSET,
+        snooze: documents.SnoozeScope = "",
+        snooze_reason: str = "",
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
@@ -195,6 +197,9 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         ``suspend`` it succeeds, and any further message makes the task ready. ``status`` is JSON of up to 32 KiB, which
         :meth:`AsyncClient.logs` returns. ``result`` is for the parent and the history of a task that ends: a dict such
         as ``{"value": 7}``, of up to 300 KiB.
+
+        ``snooze`` holds back the task's ``"group"`` or ``"queue"`` for the ``delay``, as the ``scope`` of
+        :class:`~raftq.Snooze` does. You must have claimed the task.
         """
         return Change(
             id=self.id,
@@ -217,6 +222,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             status=status,
             force=force,
             result=result,
+            snooze=snooze,
+            snooze_reason=snooze_reason,
             task=self,
         )
 
@@ -319,6 +326,8 @@ class Change:
     status: object = UNSET
     force: bool = False
     result: object = UNSET
+    snooze: documents.SnoozeScope = ""
+    snooze_reason: str = ""
     task: Task | None = field(default=None, repr=False, compare=False)
     """The task before the change. It is not sent; it supplies the fields that the response leaves out."""
 

@@ -25,6 +25,7 @@ from raftq.jobs.handler import handler_of
 from raftq.jobs.worker_setup import WorkerApp, handle_jobs, runnable_functions
 from raftq.model.tasks import Task
 from raftq.testing.jobs import InMemoryApp
+from raftq.testing.memory import node_of
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.worker.exceptions import IncompatibleCode, Snooze, only_error
 from raftq.worker.handlers import Context, Handler, channel_of, uses_context_call
@@ -123,7 +124,8 @@ class InlineJobs(InMemoryApp):
         if not names or self._is_working.locked():
             return False
         queues = self._in_memory.client.queues(exact=names)
-        is_ready = any(queue.ready and not queue.paused for queue in queues)
+        is_busy = node_of(self.queue).is_busy
+        is_ready = any(queue.ready and is_busy(queue.name) for queue in queues)
         return is_ready and self._is_working.acquire(blocking=False)
 
     async def _work(self, calls: _Calls | None) -> BaseException | None:
@@ -181,7 +183,9 @@ class InlineJobs(InMemoryApp):
             reason = only_error(error)
             if isinstance(reason, IncompatibleCode):  # a test has no worker with other code
                 self._errors[task.id] = reason.__cause__ or TypeError(str(reason))
-            elif not isinstance(reason, Snooze | FunctionStopped | asyncio.CancelledError):
+            elif isinstance(reason, Snooze):
+                reason.scope = "job"  # the clock stands still, so other jobs would never run
+            elif not isinstance(reason, FunctionStopped | asyncio.CancelledError):
                 self._errors[task.id] = error
             raise
 

@@ -19,7 +19,7 @@ from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.queues import Queue
 from raftq.worker.worker import Worker
-from raftq_cluster.core.tables.rate_tokens import WAKE_MS
+from raftq_cluster.core.tables.rates import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
 PAUSE_S: Final = (
@@ -170,6 +170,6 @@ class InMemoryApp:
 
 
 def _may_have_work(queue: Queue, now_ms: int) -> bool:
-    # A claim that waits for the rate limit is woken at the next multiple of WAKE_MS.
-    is_rate_limited = (queue.next_claim_at or 0) > now_ms - now_ms % WAKE_MS
+    # A claim that waits for the rate limit is woken at the next multiple of WAKE_MS, unless the queue has a burst.
+    is_rate_limited = (queue.next_claim_at or 0) > now_ms - (0 if queue.burst else now_ms % WAKE_MS)
     return queue.claimed > 0 or not is_rate_limited

@@ -191,8 +191,8 @@ ReasonCode: TypeAlias = Literal[
     "other_code",  # it is a job that needs another version of the program (``incompatible``)
     "suspended",  # it is a workflow that waits for a signal, a child or a timer
     "delayed",  # its arrival time has not come
-    "paused",  # its queue is paused
-    "snoozed",  # a worker has snoozed it
+    "paused",  # its queue or its group is paused
+    "snoozed",  # a worker has snoozed it, its queue or its group
     "max_running",  # this and the next three: the queue's setting of that name allows no claim now
     "max_running_per_group",
     "rate",

@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal, get_args
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
+from raftq.wire.names import MAX_PAUSE_REASON_CHARS
+
 Id = Annotated[str, Meta(min_length=1, max_length=64)]
 QueueName = Annotated[str, Meta(min_length=1, max_length=256)]
 Claimant = Annotated[str, Meta(min_length=1, max_length=64)]
@@ -23,6 +25,8 @@ Attempt = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Namespace = Annotated[str, Meta(min_length=1, max_length=1_024)]
 DocKey = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00]*\Z")]
 DocLeaseMs = Annotated[int, Meta(ge=0, le=7 * 86_400_000)]  # a lease; 0 releases the lock
+SnoozeScope = Literal["", "group", "queue"]
+PauseReason = Annotated[str, Meta(max_length=MAX_PAUSE_REASON_CHARS)]
 IdempotencyKey = Annotated[str, Meta(max_length=128)]
 Headers = Annotated[dict[str, str], Meta(max_length=64)]
 # Limited to 100, because the node compares every name with every prefix.
@@ -221,6 +225,9 @@ class Change(Document):
     ``suspend``, it is applied, and the task is ready as soon as it has a further message. If the request trims the task's
     journal, only a cancellation refuses it. ``status`` stores up to 32 KiB of JSON beside the task's logs. ``result`` is as in
     a delete.
+
+    With ``snooze``, no task of this task's group, or of its whole queue, can be claimed for ``delay_ms``, but at most a
+    day. The change must release a task that you have claimed. ``snooze_reason`` explains the wait to operators.
     """
 
     id: Id
@@ -244,6 +251,8 @@ class Change(Document):
     status: Raw | UnsetType = UNSET
     force: bool = False
     result: Raw | UnsetType = UNSET
+    snooze: SnoozeScope = ""
+    snooze_reason: PauseReason = ""
 
 
 class Target(Document):

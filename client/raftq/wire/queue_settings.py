@@ -56,6 +56,7 @@ class Settings(Document, forbid_unknown_fields=False):  # a newer node may have 
     ] = UNSET
     rate: Annotated[_Rate, _doc("rate limit of claims: 100/s, 20/m, 5000/h")] = UNSET
     rate_per_group: Annotated[_Rate, _doc("rate limit of claims per group")] = UNSET
+    burst: Annotated[_Count, _doc("claims that a rate limit allows at once")] = UNSET
     max_tasks: Annotated[_Count, _doc("maximum number of tasks in a queue")] = UNSET
     max_expired_leases: Annotated[
         _Count, _doc("number of consecutive expired leases after which a task fails")
@@ -78,6 +79,7 @@ class Changes(TypedDict, total=False):
     max_running_per_group: int | None
     rate: str | None
     rate_per_group: str | None
+    burst: int | None
     max_tasks: int | None
     max_expired_leases: int | None
     lease: Duration | None
@@ -104,7 +106,8 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     queue stays open if a longer pattern has ``"paused": false`` for it.
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
-    - ``rate`` allows a burst of one second's worth of tasks after an idle period.
+    - ``rate`` and ``rate_per_group`` allow ``burst`` claims at once after an idle period; by default, one second's worth.
+    - Removing ``paused`` with ``only``, or setting it to false that way, also ends a worker's snooze of the whole queue.
     - For ``max_running_per_group``, ``rate_per_group`` and the order ``strict``, tasks without a group are one group.
     - ``max_tasks``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
     - ``max_expired_leases``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2

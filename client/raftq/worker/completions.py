@@ -115,6 +115,8 @@ def postpone(task: Task, snooze: Snooze, emits: list[Emit]) -> Completion:
     change = _release_change(task, snooze.delay_ms)
     if reason := snooze_reason(snooze):
         change = replace(change, status=Snoozed(reason, task.claims))
+    if snooze.scope != "job":
+        change = replace(change, snooze=snooze.scope, snooze_reason=reason)
     if isinstance(snooze, IncompatibleCode):
         # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
         err, is_unstarted = truncate(str(snooze)), task.claims == 1

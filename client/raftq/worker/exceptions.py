@@ -4,6 +4,8 @@ The subclasses of ``Reject`` and ``Snooze`` are internal: only jobs and workflow
 these exceptions inside an exception group.
 """
 
+from typing import Literal
+
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import Duration, duration_ms
 
@@ -55,13 +57,19 @@ class NoCompatibleCode(CannotContinue):
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure.
 
-    ``reason``, of which 200 bytes are kept, tells operators why.
+    With ``scope="group"``, no worker starts another job of its group in its queue until then, but for at most a day.
+    ``scope="queue"`` holds back the whole queue. ``reason``, of which 200 bytes are kept, tells operators why.
+    A workflow's step cannot have a ``scope``.
     """
 
-    def __init__(self, delay: Duration, *, reason: str = "") -> None:
+    def __init__(
+        self, delay: Duration, *, reason: str = "", scope: Literal["job", "group", "queue"] = "job"
+    ) -> None:
+        if scope not in ("job", "group", "queue"):
+            raise ValueError(f'scope= is "job", "group" or "queue", not {scope!r}')
         super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
-        self.reason = reason
+        self.reason, self.scope = reason, scope
 
 
 class IncompatibleCode(Snooze):

@@ -21,7 +21,7 @@ from raftq_cluster.backends.api import BackendError, ReadRequest, TaskPage, Task
 from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.queries import Docs, GroupUse, QueueSettings, Tasks
+from raftq_cluster.core.queries import Docs, Groups, QueueSettings, Tasks
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
@@ -134,7 +134,7 @@ def _name_in(machine: Machine, request: ReadRequest) -> str:
     if isinstance(request, TaskPage):
         awaited = machine.tasks.get(request.after)
         return request.query.queue or ("" if awaited is None else awaited.queue.name)
-    if isinstance(request, Tasks | GroupUse | QueueSettings):
+    if isinstance(request, Tasks | Groups | QueueSettings):
         return request.queue
     return request.namespace if isinstance(request, Docs) else ""
 

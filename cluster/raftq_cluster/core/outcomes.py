@@ -367,6 +367,33 @@ class QueueStats(NamedTuple):
     woken: int | None = None  # the ready tasks that are started workflows; None if there are none
     suspended: int = 0  # another part of ``delayed``
     pool: str | None = None  # that of the function, unless it is the default pool
+    burst: int | None = None
+    snoozed_until: int | None = None  # if a worker has snoozed the whole queue
+    snooze_reason: str | None = None
+
+
+class Pause(NamedTuple):
+    """An operator's pause or a worker's snooze; see ``tables/pauses``."""
+
+    queue: str
+    group: str | None  # None for the whole queue
+    is_snooze: bool
+    until: Moment  # 0 if it has no end
+    reason: str
+
+
+class GroupStats(NamedTuple):
+    """Counts of one group of a queue, and what may hold it back."""
+
+    name: str
+    ready: int = 0
+    running: int = 0  # the held tasks and the started workflows
+    retrying: int = (
+        0  # the tasks that are delayed after a claim; in strict order, they hold it back
+    )
+    oldest_ready_at: int | None = None
+    next_claim_at: int = 0  # from when its rate allows the next claim; can be in the past
+    pause: Pause | None = None
 
 
 class QueueTotals(NamedTuple):

@@ -123,17 +123,12 @@ class Workflows(NamedTuple):
     max_bytes: int = MAX_PAGE_BYTES
 
 
-class GroupUse(NamedTuple):
-    """How much of its limits one group of a queue is using.
-
-    Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's held or started tasks, or 0 if the queue
-    has no ``max_running_per_group``; in strict order, a wait for a retry counts too.
-    ``next_claim_at`` is the time from which the group's rate allows the next claim,
-    or 0 if the rate imposes no wait.
-    """
+class Groups(NamedTuple):
+    """The ``limit`` groups of a queue with the most ready tasks, or only ``group``. Result: ``list[GroupStats]``."""
 
     queue: str
-    group: str
+    limit: int = 1
+    group: str | None = None
 
 
 class Docs(NamedTuple):
@@ -252,7 +247,7 @@ Query: TypeAlias = (
     | LargestUses
     | Tasks
     | Logs
-    | GroupUse
+    | Groups
     | Docs
     | Namespaces
     | AllSettings

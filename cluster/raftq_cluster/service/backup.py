@@ -27,13 +27,13 @@ from raftq.wire.export_file import (
     RecordCounts,
     Writer,
 )
-from raftq.wire.names import MAX_GROUP_BYTES, MAX_QUEUE_BYTES
+from raftq.wire.names import MAX_GROUP_BYTES, MAX_PAUSE_REASON_CHARS, MAX_QUEUE_BYTES
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.field_types import headers_of
-from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.outcomes import Pause, TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -315,6 +315,13 @@ def _check_length(records: Sequence[Any]) -> None:
         raise Refusal("invalid", f"{len(records)} records are too many for one part")
 
 
+def _check_pause(pause: Pause) -> None:
+    _check_name(pause.queue, "a queue's name", MAX_QUEUE_BYTES)
+    _check_name(pause.group or "", "a group's name", MAX_GROUP_BYTES, is_optional=True)
+    if len(pause.reason) > MAX_PAUSE_REASON_CHARS:
+        raise Refusal("invalid", "the reason of a pause is too long")
+
+
 def _check_names_and_counters(record: Sequence[Any]) -> None:
     """Refuse a record with a name that no store can have, or with a counter above ``MAX_COUNT``."""
     kind = record[0]
@@ -337,6 +344,8 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
         _check_name(queue, "a queue's name", MAX_QUEUE_BYTES)
         _check_name(group, "a group's name", MAX_GROUP_BYTES, is_optional=True)
+    elif kind == snapshot.PAUSE:
+        _check_pause(Pause(*record[1:]))
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record
         if namespace != deletions.NAMESPACE:

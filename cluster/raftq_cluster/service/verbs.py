@@ -21,6 +21,7 @@ from raftq.wire import (
     diagnosis,
     docs,
     events,
+    groups,
     history,
     membership,
     queue_settings,
@@ -54,14 +55,14 @@ from raftq_cluster.service import streams
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
-from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
+from raftq_cluster.service.diagnostics.waiting_reasons import group_documents, reason_of
 from raftq_cluster.service.diagnostics.workflow_reports import explain_children
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.jobs import actions, listing
 from raftq_cluster.service.jobs.run_again import run_again
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.names import check_id, check_namespace
+from raftq_cluster.service.names import check_id, check_namespace, check_queue
 from raftq_cluster.service.protocol import jobs, requests, responses
 from raftq_cluster.service.protocol.long_replies import (
     QUICK_BYTES,
@@ -198,6 +199,14 @@ async def _queues(service: ServiceApi, document: queues.QueuesRequest, _: Format
     items = await convert_rows(rows, responses.queue_document)
     total_document = UNSET if total is None else queues.QueuesTotal(**total._asdict())
     return answer.index, queues.QueuesReply(queues=items, total=total_document)
+
+
+async def _groups(service: ServiceApi, document: groups.GroupsRequest, _: Format) -> Result:
+    check_queue(document.queue)
+    query = queries.Groups(document.queue, document.limit)
+    answer = await service.read(query, stale=document.consistency == "stale")
+    documents = await group_documents(service, document.queue, answer.value)
+    return answer.index, groups.GroupsReply(groups=documents)
 
 
 async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) -> Result:
@@ -579,6 +588,8 @@ _ALL: Final[tuple[Verb, ...]] = (
     ),
     OperationVerb("renew", requests.renew_of, responses.render_renew),
     OperationVerb("configure", requests.configure_of, responses.render_configure),
+    OperationVerb("pause_group", requests.pause_group_of, responses.render_configure),
+    OperationVerb("resume_group", requests.pause_group_of, responses.render_configure),
     OperationVerb("forget", requests.forget_of, responses.render_forget),
     OperationVerb("claim_docs", requests.claim_docs_of, responses.render_claim_docs),
     OperationVerb("start_workflow", workflow_actions.start_of, workflow_actions.render_start),
@@ -606,6 +617,7 @@ _ALL: Final[tuple[Verb, ...]] = (
         _tasks,
         Forward(by_queue="queue", by_id="after", merge=rules.tasks, lists_data=True),
     ),
+    AsyncVerb("groups", _groups, Forward(by_queue="queue")),
     AsyncVerb("task", _task, Forward(by_id="id")),
     AsyncVerb("logs", _logs, Forward(by_id="id")),
     AsyncVerb(

@@ -38,3 +38,20 @@ async def test_rate_per_group_limits_each_group(client, cluster):
     assert task.group == "x"
     (queue,) = await client.queues(exact="q")
     assert queue.rate_per_group == "2/m"
+
+
+@pytest.mark.asyncio
+async def test_snooze_and_pause_hold_back_one_group(client, cluster):
+    await client.configure("q", order="fifo")
+    await client.put_many([raftq.Insert("q", group=group) for group in "xxyzzz"])
+    await client.pause_group("q", "z", reason="unpaid")
+    (task,) = await client.claim("q")
+    await client.modify(changes=[task.change(delay="1h", snooze="group", snooze_reason="HTTP 429")])
+    assert [task.group for task in await client.claim("q", limit=9)] == ["y"]
+    z, x, y = await client.groups("q")
+    assert (z.ready, z.code, z.reason) == (3, "paused", "the group z is paused (unpaid)")
+    assert (x.code, x.reason[-10:], y.running, y.reason) == ("snoozed", "(HTTP 429)", 1, "")
+    await client.resume_group("q", "x")
+    await client.pause_group("q", "z", duration=0.1)
+    await cluster.pass_time(101)
+    assert sorted(task.group for task in await client.claim("q", limit=9)) == [*"xzzz"]

@@ -287,3 +287,52 @@ def test_jobs_by_function_agrees_with_counts_of_node(queue):
 def test_jobs_by_function_prints_each_name_on_one_line(queue, client):
     client.modify(inserts=[Insert("/django/a", headers={"function": "a\nb"})])
     assert run(queue, "jobs", "--by-function", "-o", "id").out.count("\n") == 1
+
+
+def test_jobs_by_group_shows_backlogs_and_pauses(
+    queue: MemoryQueue[ManualClock], client: Client
+) -> None:
+    client.put_many([Insert("/shop/mail", group=group) for group in ("acme", "acme", "")])
+    paused = run(
+        queue,
+        "queues",
+        "pause",
+        "/shop/mail",
+        "--group",
+        "acme",
+        "--for",
+        "1h",
+        "--reason",
+        "unpaid",
+    )
+    assert paused.err == "the group 'acme' of /shop/mail is paused for 1h00m\n"
+    queue.clock.jump(120_000)
+    rows = [
+        " ".join(line.split())
+        for line in run(queue, "jobs", "/shop", "--by-group", "-o", "table").out.splitlines()
+    ]
+    assert rows[1:3] == [
+        "/shop/mail acme 2 0 2m00s the group acme is paused for another 58m00s (unpaid)",
+        "/shop/mail (none) 1 0 2m00s",
+    ]
+    task = next(task for task in client.tasks("/shop/mail") if task.group)
+    resume = client.reason(task.id).do.removeprefix("to end that now: raftq ")
+    assert run(queue, *shlex.split(resume)).code == 0
+    assert len(client.claim("/shop/mail", limit=9)) == 3
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("queues pause /shop/mail --for 1h", "need --group"),
+        ("queues pause /shop/mail --group acme --for 0s", "above 0"),
+        ("queues pause /shop/* --group acme", "not in a pattern"),
+        ("jobs /shop --by-group --state failed", "cannot be combined"),
+    ],
+)
+def test_group_options_refuse_what_they_cannot_do(
+    queue: MemoryQueue[ManualClock], words: str, message: str
+) -> None:
+    ran = run(queue, *words.split())
+    assert ran.code != 0
+    assert message in ran.err

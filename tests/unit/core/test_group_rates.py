@@ -6,11 +6,12 @@ from tests.support.state_machine.task_table import TaskTable, change, modify, re
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Imported
-from raftq_cluster.core.queries import GroupUse
+from raftq_cluster.core.queries import Groups
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import END, HEAD, QUEUE_THROTTLED
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables import rate_tokens
+from raftq_cluster.core.tables.rates import WAKE_MS
 
 LEASE = {"arrival": op.LEASE, "ms": 5_000}
 
@@ -44,15 +45,11 @@ def test_rate_per_group_limits_each_group_and_ungrouped_tasks_as_one() -> None:
     assert taken(table) == ["9", "x2", "y6"]
 
 
-def test_group_use_reports_usage_of_limits() -> None:
+def test_groups_reports_next_token() -> None:
     table = table_of("x", "x", rate="1/m")
-    assert table.ask(GroupUse("/a", "x")) == (0, 0)
+    assert table.ask(Groups("/a"))[0].next_claim_at == 0
     table.claim_one("/a")
-    assert table.ask(GroupUse("/a", "x")) == (0, table.now_ms + 60_000)
-    configure = op.Configure(op.CONFIGURE, (), "/a", "fifo", None, None)
-    table.do(configure._replace(max_running_per_group=5))
-    assert table.ask(GroupUse("/a", "x")) == (1, 0)
-    assert table.ask(GroupUse("/b", "x")) == (0, 0)
+    assert table.ask(Groups("/a"))[0].next_claim_at == table.now_ms + 60_000
 
 
 def test_rate_per_group_throttles_inserted_and_moved_tasks() -> None:
@@ -166,7 +163,7 @@ def test_throttled_group_wakes_at_the_same_time_with_and_without_an_entry() -> N
     table.now_ms += 3_600_000
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
     assert taken(table) == []
-    table.pass_ms(rate_tokens.WAKE_MS - 1)
+    table.pass_ms(WAKE_MS - 1)
     assert taken(table) == ["x1"]
 
 
@@ -186,3 +183,17 @@ def test_used_tokens_are_forgotten_after_the_last_limit_is_removed() -> None:
     set_rate(table, None)
     table.pass_ms(1_000)
     assert list(table.machine.rate_limits.items()) == []
+
+
+@pytest.mark.parametrize("setting", ["rate", "rate_per_group"])
+@pytest.mark.parametrize(("burst", "most"), [(None, 13), (1, 7)])
+def test_burst_limits_claims_in_any_second(setting: str, burst: int | None, most: int) -> None:
+    table, times = TaskTable(), list[int]()
+    table.configure("/a", burst=burst, **{setting: "7/s"})
+    for _ in range(21):
+        table.insert("/a", group="x")
+    while len(times) < 21:
+        times += [table.now_ms] * len(taken(table))
+        table.pass_ms((table.machine.next_due_ms() or 0) - table.now_ms)
+    assert max(sum(start <= ms < start + 1_000 for ms in times) for start in times) == most
+    assert times[-1] - times[0] <= 20 * 143  # hardly any of the rate is wasted

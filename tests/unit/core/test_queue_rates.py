@@ -6,7 +6,7 @@ from tests.support.state_machine.task_table import TaskTable, change, modify, re
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import rate_tokens
-from raftq_cluster.core.tables.rates import parse_rate
+from raftq_cluster.core.tables.rates import WAKE_MS, parse_rate
 
 LEASE = {"arrival": op.LEASE, "ms": 5_000}
 
@@ -80,8 +80,8 @@ def test_rate_announces_next_token_when_available() -> None:
 def test_rate_coalesces_wakeups_for_close_tokens() -> None:
     table = table_of("1000/s", tasks=1_010)
     take(table)
-    assert table.machine.next_due_ms() == table.now_ms + rate_tokens.WAKE_MS
-    table.pass_ms(rate_tokens.WAKE_MS)
+    assert table.machine.next_due_ms() == table.now_ms + WAKE_MS
+    table.pass_ms(WAKE_MS)
     assert table.ready == {"/a": 10}
 
 

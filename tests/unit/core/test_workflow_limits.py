@@ -5,8 +5,10 @@ from typing import Any
 import pytest
 from tests.support.state_machine.task_table import (
     LEASE_MS,
+    TaskTable,
     change,
     change_settings,
+    modify,
     renew,
     target,
 )
@@ -15,7 +17,7 @@ from tests.support.state_machine.workflow_table import WorkflowTable, changing
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.queries import GroupUse
+from raftq_cluster.core.queries import Groups
 from raftq_cluster.core.restore import restore
 
 HOUR_MS = 3_600_000
@@ -201,7 +203,7 @@ def test_statistics_count_started_workflows():
     table.pass_ms(1_000)
     stats = table.stats("/a")
     assert (stats.ready, stats.claimed, stats.running, stats.woken) == (2, 1, 3, 1)
-    assert table.ask(GroupUse("/a", "g")) == (3, 0)
+    assert [row[:3] for row in table.ask(Groups("/a", 9))] == [("g", 2, 3)]
 
 
 def test_lease_that_a_cancellation_ends_at_once_takes_no_rate_token():
@@ -209,3 +211,37 @@ def test_lease_that_a_cancellation_ends_at_once_takes_no_rate_token():
     table.do(change_settings("/a", order="strict"))
     lease = changing(table.insert("/a", "last"), arrival=op.LEASE, ms=0, cancel="why")
     assert [row.queue for row in table.accepted(lease).changed] == ["/a/done/gc=0"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "group", "is_refused"),
+    [
+        ({"max_running_per_group": 9}, "g", True),
+        ({"order": "strict"}, "g", True),
+        ({"max_running_per_group": 1}, "other", False),
+        ({"max_running": 1}, "other", True),
+        ({"max_running": 2}, "g", False),
+    ],
+)
+def test_child_that_needs_slot_of_its_ancestor_is_refused(
+    limit: dict[str, Any], group: str, *, is_refused: bool
+) -> None:
+    table = TaskTable()
+    table.configure("/a", **limit)
+
+    def start_child(parent: str, queue: str, id_: str, group: str) -> Any:
+        child = op.Insert(
+            queue, id_, group=group, kind=WORKFLOW, options=op.InsertOptions(parent=parent)
+        )
+        return table.do(
+            modify(
+                inserts=[child, child._replace(id=f"{id_}2")],
+                appends=[op.Append(parent, 1, 0, b"1")],
+            )
+        )
+
+    table.insert("/a", "top", group="g", kind=WORKFLOW)
+    start_child(table.claim_one("/a").id, "/b", "middle", "g")
+    outcome = start_child(table.claim_one("/b").id, "/a", "bottom", group)
+    reasons = [part.reason for part in getattr(outcome, "failed", ())]
+    assert reasons == ["claimed"] * 2 * is_refused

@@ -34,6 +34,7 @@ LIMITS = {
     "max_running_per_group": 3,
     "rate": "9/s",
     "rate_per_group": "9/s",
+    "burst": 1,
     "order": "fifo",
 }
 
@@ -114,6 +115,7 @@ class Case:
         own = self._options["@app.job"] | ({"external": True} if self._way == "external" else {})
         defaults = {"keep": "1d"} | ({} if "external" in own else {"attempts": 2, "backoff": 0})
         defaults |= {"order": "priority"} if self._name == "priority" else {}
+        defaults |= {"rate": "9/s"} if self._name == "burst" else {}
         if self._way == "schedule":
             defaults["schedule"] = "1 9 * * *" if self._name == "timezone" else "1 0 * * *"
         work = self.app.job(name="work", **defaults | own)(self._work)

@@ -17,6 +17,7 @@ from raftq.cli.job_search import (
     MAX_QUEUES,
     filter_options,
     find_jobs,
+    functions_under,
     is_function,
     served_functions,
     spelled_path,
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
         "raftq jobs /shop --state failed",
         "raftq jobs /shop/send_mail --err 'Connection refused' --limit 10",
         "raftq jobs /shop --text ada@example.org",
+        "raftq jobs /shop --by-group",
         "raftq jobs /django --by-function",
     ),
 )
@@ -60,17 +62,29 @@ if TYPE_CHECKING:
     " This reads all those jobs, so the counts are approximate while they change.",
 )
 @click.option(
+    "--by-group",
+    is_flag=True,
+    help="Show the groups with the most waiting jobs, their oldest wait, and what holds them back.",
+)
+@click.option(
     "--limit",
     type=click.IntRange(1),
     default=100,
     show_default=True,
-    help="Maximum number of jobs to list.",
+    help="Maximum number of jobs or groups to list.",
 )
 @table_options
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, /, path: str, limit: int, *, by_function: bool, **filters: Any
+    invocation: Invocation,
+    /,
+    path: str,
+    limit: int,
+    *,
+    by_function: bool,
+    by_group: bool,
+    **filters: Any,
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs that match a filter.
 
@@ -80,8 +94,12 @@ def command(
     filters = {name: filters[name] for name in ("state", "group", "err", "text") if filters[name]}
     if "err" in filters and "text" not in filters:
         filters = {"state": "failed"} | filters
+    if by_group and (filters or by_function):
+        raise click.UsageError("--by-group cannot be combined with filters or --by-function.")
     with invocation.client() as client:
-        if by_function:
+        if by_group:
+            _list_groups(invocation, client, path, limit)
+        elif by_function:
             _count_by_function(invocation, client, path, filters)
         elif filters:
             _list_jobs(invocation, client, path, filters, limit)
@@ -131,6 +149,24 @@ def _report_retrying(
         options = [word for name, value in filters.items() for word in (f"--{name}", value)]
         hint = shlex.join(filter(None, ["raftq", "jobs", path, *options]))
         invocation.say(f"{subject} failed and will be retried: {hint}")
+
+
+def _list_groups(invocation: Invocation, client: "Client", path: str, limit: int) -> None:
+    """Print the largest groups of the functions under ``path``. A function without jobs can still have paused groups."""
+    from raftq.cli.columns import GROUPS
+    from raftq.wire.groups import MAX_GROUPS
+    from raftq.wire.jobs import is_under
+
+    path = spelled_path(client, path)
+    idle = [name for name in served_functions(client) if is_under(name, path) and is_function(name)]
+    queues = dict.fromkeys(
+        [*functions_under(client, path), *idle, *([path] if is_function(path) else [])]
+    )
+    groups = [it for queue in queues for it in client.groups(queue, limit=min(limit, MAX_GROUPS))]
+    if path and not groups:
+        warn_if_unknown_path(invocation, client, path)
+    largest = heapq.nlargest(limit, groups, key=lambda group: group.ready)
+    invocation.printer.rows(GROUPS, largest, now_ms=client.time())
 
 
 def _count_by_function(

@@ -3,7 +3,8 @@
 These subcommands change only the settings that you name, and then show all settings of the pattern.
 
 ``set`` changes one pattern. ``pause`` and ``resume`` apply to every queue that the pattern matches, so they also unset
-``paused`` in longer patterns: ``pause`` where it is false, ``resume`` wherever it is set.
+``paused`` in longer patterns: ``pause`` where it is false, ``resume`` wherever it is set. With ``--group``, they
+apply to one group of one queue instead, which is no setting.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -23,8 +24,8 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION, INHERIT, RETENTION
-from raftq.cli.suggestions import warn_if_unmatched
-from raftq.wire.durations import format_duration
+from raftq.cli.suggestions import warn_if_unknown_path, warn_if_unmatched
+from raftq.wire.durations import duration_ms, format_duration
 from raftq.wire.queue_settings import SETTINGS, Changes, Setting, Settings, fields_of
 
 if TYPE_CHECKING:
@@ -128,32 +129,85 @@ def _removes(keyword: str, value: object) -> bool:
     "pause",
     cls=Subcommand,
     epilog=_PATTERN_HELP,
-    examples=("raftq queues pause emails", "raftq queues pause 'mail/*'"),
+    examples=(
+        "raftq queues pause emails",
+        "raftq queues pause 'mail/*'",
+        "raftq queues pause /shop/classify --group acme --for 1h",
+    ),
 )
 @click.argument("pattern")
+@click.option(
+    "--group", help="Pause only this group of one queue; '' is the tasks without a group."
+)
+@click.option("--for", "duration", type=DURATION, help="With --group: resume it after this time.")
+@click.option(
+    "--reason", default="", help="With --group: a text that is shown with its waiting tasks."
+)
 @mutation_options
 @table_options
 @connection_options
 @click.pass_obj
-def pause(invocation: Invocation, pattern: str) -> None:
+def pause(
+    invocation: Invocation, pattern: str, group: str | None, duration: float | None, reason: str
+) -> None:
     """Stop claims from all queues whose names match PATTERN, until you resume them.
 
     You can still insert tasks, and claimed tasks can be finished.
     """
-    _set_paused(invocation, pattern, "pause", paused=True)
+    if group is None:
+        if duration is not None or reason:
+            raise click.UsageError("--for and --reason need --group.")
+        _set_paused(invocation, pattern, "pause", paused=True)
+        return
+    if duration == 0:
+        raise click.UsageError("--for: give a duration above 0, or leave it out.")
+    with invocation.client() as client:
+        if not invocation.dry_run:
+            key = invocation.idempotency_key
+            client.pause_group(
+                pattern, group, duration=duration or 0, reason=reason, idempotency_key=key
+            )
+        end = f"for {format_duration(duration_ms(duration))}" if duration else "until you resume it"
+        _report_group(invocation, client, pattern, group, f"paused {end}")
 
 
 @click.command(
-    "resume", cls=Subcommand, epilog=_PATTERN_HELP, examples=("raftq queues resume emails",)
+    "resume",
+    cls=Subcommand,
+    epilog=_PATTERN_HELP,
+    examples=("raftq queues resume emails", "raftq queues resume /shop/classify --group acme"),
 )
 @click.argument("pattern")
+@click.option("--group", help="End the pause and the snooze of this group of one queue.")
 @mutation_options
 @table_options
 @connection_options
 @click.pass_obj
-def resume(invocation: Invocation, pattern: str) -> None:
-    """Allow claims again from all queues whose names match PATTERN."""
-    _set_paused(invocation, pattern, "resume", paused=False)
+def resume(invocation: Invocation, pattern: str, group: str | None) -> None:
+    """Allow claims again from all queues whose names match PATTERN.
+
+    This also ends a worker's snooze of a whole queue. A group that is paused or snoozed needs --group.
+    """
+    if group is None:
+        _set_paused(invocation, pattern, "resume", paused=False)
+        return
+    with invocation.client() as client:
+        if not invocation.dry_run:
+            client.resume_group(pattern, group, idempotency_key=invocation.idempotency_key)
+        _report_group(invocation, client, pattern, group, "resumed")
+
+
+def _report_group(
+    invocation: Invocation, client: "Client", queue: str, group: str, state: str
+) -> None:
+    """Say what has happened to a group. It need not have tasks, but warn about a queue that may be a typo."""
+    subject = f"the group {group!r} of {queue}"
+    invocation.say(
+        f"dry run, nothing was changed: {subject} would be {state}"
+        if invocation.dry_run
+        else f"{subject} is {state}"
+    )
+    warn_if_unknown_path(invocation, client, queue)
 
 
 def _set_paused(invocation: Invocation, pattern: str, subcommand: str, *, paused: bool) -> None:

@@ -45,7 +45,7 @@ _EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 
 # The queue settings that code can write, each with the argument of ``raftq queues set`` that takes it back.
 _RESETS: Final = {
-    **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group"), 0),
+    **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group", "burst"), 0),
     "order": "random",
     "history_ms": "inherit",
 }

@@ -18,7 +18,7 @@ from sys import maxsize
 
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.core.tables.rate_tokens import group_key, rate_of, wake_ms
+from raftq_cluster.core.tables.rate_tokens import group_key, rate_of
 
 
 def available_tokens(state: State, queue: Queue, group: str) -> int:
@@ -53,7 +53,7 @@ def consume(state: State, queue: Queue, group: str) -> None:
 def reevaluate(state: State, key: str) -> None:
     """Throttle a group until its next token, or wake it if it has a token."""
     rate = rate_of(state.settings, key)
-    due_ms = 0 if rate is None else wake_ms(rate, state.rate_limits.empty_at_us(key))
+    due_ms = 0 if rate is None else rate.wake_ms(state.rate_limits.empty_at_us(key))
     state.rate_limits.rate_changed.pop(key, None)
     _set_throttled(state, key, due_ms if due_ms > state.now_ms else 0)
 

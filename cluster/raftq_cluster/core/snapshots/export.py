@@ -32,6 +32,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     LOCKED_BY,
     LOG_KINDS,
     LOGS,
+    PAUSE,
     PREFIX,
     QUEUE,
     QUEUE_THROTTLED,
@@ -80,7 +81,7 @@ _COUNTED: Final = {
     DOC: "docs",
     KEY: "keys",
 }
-EXPORTED: Final = (*_COUNTED, *LOG_KINDS, *_NOT_HASHED)  # the kinds of records in an export
+EXPORTED: Final = (*_COUNTED, *LOG_KINDS, PAUSE, *_NOT_HASHED)  # the kinds of records in an export
 
 
 class ExportDigest:

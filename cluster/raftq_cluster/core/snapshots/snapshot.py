@@ -60,6 +60,7 @@ GRACE: Final = 17  # only while leases are extended because of an outage; see ``
 LOGS: Final = 22  # a task has logs; its chunks and tails follow, each log in order
 CHUNK: Final = 23
 TAIL: Final = 24
+PAUSE: Final = 25  # a pause or a snooze; see ``tables/pauses``
 PREFIX: Final = 30  # a prefix that moves or has moved between shards
 
 # One log entry does a limited amount of work. These kinds describe what is left for later entries.
@@ -103,6 +104,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     FIRST_VERSIONS: tuple[Count, _BySlot, _BySlot],
     # queue or group, time up to which its tokens are used, time at which its bucket is full again
     TOKEN_BUCKET: tuple[str, _EmptyAtUs, Moment],
+    PAUSE: tuple[str, str | None, bool, Moment, str],  # a ``Pause``
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
@@ -160,11 +162,12 @@ class Snapshot:
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
             first_version_records(state),
             ((PREFIX, *row) for row in state.prefixes.rows),
-            # Rate tokens and settings, which must be known when the queues are created.
+            # Rate tokens, pauses and settings, which must be known when the queues are created.
             # Used tokens are in ``rate_limits`` for groups and empty queues, and in ``Queue.empty_at_us`` for the rest.
             ((TOKEN_BUCKET, *bucket) for bucket in limits.items()),
             self._token_bucket_records(queues) if state.has_limits() else [],
             ((GROUP_THROTTLED, key, ms) for key, (ms, _) in list(limits.throttled.items())),
+            ((PAUSE, *pause) for pause in state.pauses.rows()),
             ((RATE_CHANGED, key) for key in list(limits.rate_changed)),
             self._changed_pattern_records(queues, dict(state.pending_patterns))
             if state.pending_patterns

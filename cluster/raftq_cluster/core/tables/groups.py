@@ -18,7 +18,8 @@ compared.
 In the order ``priority``, groups are sorted by the priority of their next task first (``ReadyTasks.rank``). So only
 those with the highest priority take turns.
 
-A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token.
+A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token. Nor
+is a group that is paused or snoozed (``tables/pauses``).
 
 In the order ``strict``, the limit is 1, and a group is also skipped while one of its tasks waits for a retry: it was
 claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change to that
@@ -26,7 +27,7 @@ order moves no group either.
 
 A started workflow (``State.note_start``) counts as held by its group until it leaves the queue. No limit may keep it from
 waking up, so when it is ready, it is in the group's *twin*: a second group of the same name, which has no limit and is
-never throttled. Twins take turns with the other groups, and have a run queue of their own.
+never throttled, but is paused with the group. Twins take turns with the other groups, and have a run queue of their own.
 """
 
 from collections.abc import Iterable, Iterator
@@ -36,10 +37,11 @@ from operator import attrgetter
 from sys import maxsize
 from typing import Final, Generic, TypeAlias, TypeVar
 
+from raftq_cluster.core.outcomes import GroupStats
 from raftq_cluster.core.tables.overhead import GROUP_BYTES, GROUPED_QUEUE_BYTES, Overhead
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
-from raftq_cluster.core.tables.task_lists import UNRANKED, Item, Owner, ReadyTasks
+from raftq_cluster.core.tables.task_lists import BUCKET_SHIFT, UNRANKED, Item, Owner, ReadyTasks
 
 T = TypeVar("T", bound=Item)
 
@@ -53,6 +55,7 @@ class Group(Generic[T]):
     """The tasks of one group. The unnamed group has the name ""."""
 
     __slots__ = (
+        "ages",
         "held",
         "is_scheduled",
         "is_twin",
@@ -67,6 +70,7 @@ class Group(Generic[T]):
         self.name = name
         self.is_twin = is_twin
         self.ready = ready
+        self.ages: dict[int, int] = {}  # as ``Queue.ages``
         self.held = _TWIN if is_twin else 0
         self.retrying = 0  # the tasks that wait for a retry; stays 0 in a twin
         self.is_scheduled = False
@@ -75,6 +79,14 @@ class Group(Generic[T]):
         # The load with which the group is in its run queue and in the totals. ``_reposition`` needs the old load to take
         # the group out again.
         self.recorded_load: _Load = (0, 0, False)
+
+    def count_age(self, task: T, delta: int) -> None:
+        """Count a task that has become ready; with a ``delta`` of -1, undo that."""
+        age = task.at >> BUCKET_SHIFT
+        if count := self.ages.get(age, 0) + delta:
+            self.ages[age] = count
+        else:
+            del self.ages[age]
 
 
 _by_turn: Final = attrgetter("turn")
@@ -102,6 +114,7 @@ class GroupedReady(Generic[T]):
         "_max_held",
         "_overhead",
         "_owner",
+        "_paused",
         "_ready_total",
         "_run_queues",
         "_throttled",
@@ -120,11 +133,12 @@ class GroupedReady(Generic[T]):
         self._twins: dict[str, Group[T]] = {}  # those with ready tasks
         self._ready_total = 0  # the ready tasks of all groups
 
-        # The round-robin order. A group is in a run queue if it has ready tasks and is not throttled.
+        # The round-robin order. A group is in a run queue if it has ready tasks, and is neither throttled nor paused.
         # The key is the number of held tasks, and whether a task waits for a retry.
         self._run_queues: dict[tuple[int, bool], SortedList[Group[T]]] = {}
         self._last_seq = 0
         self._throttled: set[str] = set()  # groups that wait for a rate token
+        self._paused: set[str] = set()
 
         # Totals over the groups in the run queues; see ``_add_to_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
@@ -143,9 +157,32 @@ class GroupedReady(Generic[T]):
             yield from group.ready
 
     def _unscheduled(self) -> list[Group[T]]:
-        """Return the groups that are in no run queue, by name."""
-        groups = [group for group in self._groups.values() if not group.is_scheduled]
+        """Return the groups that are in no run queue, by name, each before its twin."""
+        groups = [
+            it for it in chain(self._groups.values(), self._twins.values()) if not it.is_scheduled
+        ]
         return sorted(groups, key=attrgetter("name"))
+
+    def names(self) -> list[str]:
+        """Return the groups that have ready, held or retrying tasks. A twin's tasks count as held by its group."""
+        return list(self._groups)
+
+    def _with_twin(self, name: str) -> list[Group[T]]:
+        return [it for it in (self._groups.get(name), self._twins.get(name)) if it is not None]
+
+    def ready_in(self, name: str) -> int:
+        """Return how many tasks of a group are ready, started workflows included."""
+        return sum([len(group.ready) for group in self._with_twin(name)])
+
+    def stats(self, name: str) -> GroupStats:
+        """Return the counts of a group."""
+        group = self._groups.get(name)
+        if group is None:
+            return GroupStats(name)
+        ages = [min(it.ages) << BUCKET_SHIFT for it in self._with_twin(name) if it.ages]
+        return GroupStats(
+            name, self.ready_in(name), group.held, group.retrying, min(ages, default=None)
+        )
 
     def overhead_bytes(self) -> int:
         """Return what this object has added to the overhead."""
@@ -156,10 +193,12 @@ class GroupedReady(Generic[T]):
         groups = sorted(chain(*self._run_queues.values()), key=_by_seq) + self._unscheduled()
         return chain.from_iterable([group.ready.marked_view() for group in groups])
 
-    def adopt_ungrouped(self, ready: ReadyTasks[T], held: int, retrying: int) -> None:
+    def adopt_ungrouped(
+        self, ready: ReadyTasks[T], ages: dict[int, int], held: int, retrying: int
+    ) -> None:
         """Adopt the queue's existing tasks as the unnamed group."""
         group = self._groups[""] = Group("", ready)
-        group.held, group.retrying = held, retrying
+        group.ages, group.held, group.retrying = dict(ages), held, retrying
         self._overhead.size_bytes += GROUP_BYTES
         self._ready_total += len(ready)
         self._reposition(group)
@@ -167,6 +206,7 @@ class GroupedReady(Generic[T]):
     def add(self, task: T) -> None:
         group = self._group_of(task)
         group.ready.add(task)
+        group.count_age(task, 1)
         self._ready_total += 1
         self._reposition(group)
 
@@ -174,6 +214,7 @@ class GroupedReady(Generic[T]):
         """Add a task without sorting it into the queue's order."""
         group = self._group_of(task)
         group.ready.add_unsorted(task)
+        group.count_age(task, 1)
         self._ready_total += 1
         self._reposition(group)
 
@@ -181,6 +222,7 @@ class GroupedReady(Generic[T]):
         """Remove a task. The caller sets its new position, ``Item.pos``."""
         group = self._group_of(task)
         group.ready.remove(task)
+        group.count_age(task, -1)
         self._ready_total -= 1
         self._reposition(group)
 
@@ -212,6 +254,7 @@ class GroupedReady(Generic[T]):
     def take_of(self, group: Group[T], prng: Prng) -> T:
         """Remove and return the next task of a group, which moves to the back. The caller sets the task's ``pos``."""
         task = group.ready.take(prng)
+        group.count_age(task, -1)
         self._ready_total -= 1
         self._reposition(group, is_taken=True)
         return task
@@ -260,9 +303,16 @@ class GroupedReady(Generic[T]):
             self._throttled.remove(name)
         self._reposition(self.group_for(name))
 
-    def is_held_back(self, name: str) -> bool:
-        """Return whether the order is strict, and a task of a group waits for a retry."""
-        return self._is_strict and name in self._groups and self._groups[name].retrying > 0
+    def set_paused(self, name: str, is_paused: bool) -> None:
+        """Set whether a group and its twin are paused or snoozed. Their tasks cannot be claimed then."""
+        if is_paused == (name in self._paused):
+            return
+        if is_paused:
+            self._paused.add(name)
+        else:
+            self._paused.remove(name)
+        for group in self._with_twin(name):
+            self._reposition(group)
 
     def free_slots(self, name: str) -> int:
         """Return how many more tasks of a group may be held."""
@@ -314,7 +364,8 @@ class GroupedReady(Generic[T]):
         would overtake the waiting groups.
         """
         ready = len(group.ready)
-        if ready == 0 or (group.name in self._throttled and not group.is_twin):
+        is_throttled = group.name in self._throttled and not group.is_twin
+        if ready == 0 or is_throttled or group.name in self._paused:
             self._unschedule(group)
             return
         before, after = group.recorded_load, (ready, group.held, group.retrying > 0)

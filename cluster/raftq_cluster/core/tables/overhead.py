@@ -27,7 +27,8 @@ _WIDE_TEXT_FACTOR: Final = 3
 # Of what tasks can share.
 QUEUE_BYTES: Final = 1_650
 GROUPED_QUEUE_BYTES: Final = 950  # in addition, once the queue has had a task with a group
-GROUP_BYTES: Final = 650
+GROUP_BYTES: Final = 900
+PAUSE_BYTES: Final = 700
 AWAITED_BYTES: Final = 250  # a task that others wait for
 FAILURE_BYTES: Final = 750  # an error in the list of failures
 SECTION_BYTES: Final = 600  # of the index of workflows; a function has up to four

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from raftq.wire.names import Role, gc_after_ms, is_sqs_queue, role_of
 from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import OptionalFields, is_suspended, moved_at_of
-from raftq_cluster.core.outcomes import QueueStats, TaskRow
+from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.groups import Group, GroupedReady
 from raftq_cluster.core.tables.overhead import Overhead
@@ -28,6 +28,7 @@ from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
 from raftq_cluster.core.tables.task_fields import Work, shared_of, work_of
 from raftq_cluster.core.tables.task_lists import (
+    BUCKET_SHIFT,
     FIFO,
     PRIORITY,
     RANDOM,
@@ -40,8 +41,6 @@ from raftq_cluster.core.tables.task_lists import (
 )
 from raftq_cluster.core.tables.task_state import is_dead_lettered
 from raftq_cluster.core.tables.usage import Usage
-
-BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 ms
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -58,12 +57,11 @@ class Task(Item):
     who inserted the task.
     """
 
-    __slots__ = ("at", "created", "epoch", "id", "queue", "serial", "value", "version", "work")
+    __slots__ = ("created", "epoch", "id", "queue", "serial", "value", "version", "work")
 
     queue: "Queue"
     id: str
     version: int
-    at: int
     value: Value
     created: int
     serial: int
@@ -207,6 +205,7 @@ class Queue(Owner):
         "history_ms",
         "is_closed",
         "is_limited",
+        "is_snoozed",
         "is_sorted",
         "lease_ms",
         "made_by_taskq",
@@ -259,6 +258,7 @@ class Queue(Owner):
         self.deletable_from_ms = gc_after_ms(name)  # None if the name has no ``gc=`` parameter
         self.epoch = epoch  # see ``copy_on_write``
         self.is_closed = False  # whether its prefix is moving to or from another shard
+        self.is_snoozed = False  # see ``tables/pauses``
         self.order = effective.order or (FIFO if made_by_taskq else RANDOM)  # of claims
         self.order_changes = 0  # tells the ready lists that their sorting is out of date
         self.is_sorted = True  # False while some ready tasks may be unsorted; see ``sort_some``
@@ -307,7 +307,7 @@ class Queue(Owner):
                 self, max_held, self.order == STRICT, self.overhead
             )
             assert isinstance(self.ready, ReadyTasks)
-            groups.adopt_ungrouped(self.ready, self.running(), len(self._awaiting_retry))
+            groups.adopt_ungrouped(self.ready, self.ages, self.running(), len(self._awaiting_retry))
             self.ready = groups
         return self.groups
 
@@ -414,7 +414,7 @@ class Queue(Owner):
         return task
 
     def collectable_count(self) -> int:
-        """Return how many ready tasks can be deleted now if ``gc=`` is due. Those of a throttled group wait for its token."""
+        """Return how many ready tasks can be deleted now if ``gc=`` is due. Those of a throttled or paused group wait."""
         if self.paused or self.is_closed:
             return 0
         return len(self.ready) if self.groups is None else self.groups.scheduled_count()
@@ -536,11 +536,11 @@ class Queue(Owner):
         # The limits for each group apply to the tasks without one too.
         if self.groups is not None or self.max_running_per_group or effective.rate_per_group:
             self.use_groups().set_limits(self.max_running_per_group or maxsize, is_strict)
-        self.rate = None if effective.rate is None else parse_rate(effective.rate)
+        self.rate = None if effective.rate is None else parse_rate(effective.rate, effective.burst)
         if self.rate is None:
             self.empty_at_us = 0  # so a rate that is set later begins with all its tokens
         rate = effective.rate_per_group
-        self.rate_per_group = None if rate is None else parse_rate(rate)
+        self.rate_per_group = None if rate is None else parse_rate(rate, effective.burst)
         self.lease_ms = effective.clamp_lease_ms(0)
         order = effective.order or (FIFO if self.made_by_taskq else RANDOM)
         if order != self.order:
@@ -587,13 +587,13 @@ class Queue(Owner):
 
         While the queue has an overdue task that ``handlers/expiry`` has not removed yet, none can be claimed.
         """
-        if self.paused or (self.can_expire and self.has_overdue_task(now_ms)):
+        if self.paused or self.is_snoozed or (self.can_expire and self.has_overdue_task(now_ms)):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return min(free, self.woken() + self.allowed_starts(now_ms)) if self.is_limited else free
 
     def woken(self) -> int:
-        """Return how many started workflows are ready. Only a pause keeps them from being claimed."""
+        """Return how many started workflows are ready in groups that are not paused. No limit applies to them."""
         return 0 if self.groups is None else self.groups.woken_total
 
     def clear(self) -> None:
@@ -636,6 +636,19 @@ class Queue(Owner):
             len(self.suspended),
         )
 
+    def ready_in(self, group: str) -> int:
+        """Return how many tasks of a group are ready."""
+        return self.group_stats(group).ready if self.groups is None else self.groups.ready_in(group)
+
+    def group_stats(self, group: str) -> GroupStats:
+        """Return the counts of a group, without its rate and its pause."""
+        if self.groups is not None:
+            return self.groups.stats(group)
+        if group:
+            return GroupStats(group)
+        retrying = len(self._awaiting_retry)
+        return GroupStats("", len(self.ready), self.running(), retrying, self.oldest_ready_at())
+
     def stats(self) -> QueueStats:
         ready = len(self.ready)
         return QueueStats(
@@ -662,4 +675,5 @@ class Queue(Owner):
             suspended=len(self.suspended),
             running=self.running() if self.started_unheld else None,
             woken=self.woken() or None,
+            burst=self.effective.burst,
         )

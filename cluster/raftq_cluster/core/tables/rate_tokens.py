@@ -19,9 +19,6 @@ from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
-# Wake-up times are rounded up to multiples of this many ms, so that high rates do not cause many log entries that only
-# advance the time.
-WAKE_MS: Final = 10
 MAX_KEPT: Final = 100_000  # empty queues and groups whose used tokens are remembered at most
 _LARGE_DIVISOR: Final = 100  # a prefix with more than 1/100 of them loses its own first
 _MAX_STEPS: Final = 1_000  # due items that one entry takes from each table (about 1 ms of work)
@@ -45,16 +42,11 @@ def _is_large(buckets: Deadlines) -> bool:
     return len(buckets) > max(1, MAX_KEPT // _LARGE_DIVISOR)
 
 
-def wake_ms(rate: Rate, empty_at_us: int) -> int:
-    """Return the time of the next token, rounded up to ``WAKE_MS``, or 0 if no token has been used."""
-    return (rate.next_ms(empty_at_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if empty_at_us else 0
-
-
 def rate_of(settings: SettingsTable, name: str) -> Rate | None:
     """Return the current rate of a queue, or of the group with the key ``name``."""
     effective = settings.resolve(name.partition(" ")[0])
     text = effective.rate_per_group if is_group_key(name) else effective.rate
-    return None if text is None else parse_rate(text)
+    return None if text is None else parse_rate(text, effective.burst)
 
 
 class RateLimits:
@@ -84,7 +76,7 @@ class RateLimits:
         """
         due_ms = 0
         if queue.rate is not None and queue.ready and not queue.paused:
-            due_ms = wake_ms(queue.rate, queue.empty_at_us)
+            due_ms = queue.rate.wake_ms(queue.empty_at_us)
         if due_ms > now_ms:
             self.waiting.put(queue.name, due_ms)
         else:
@@ -152,19 +144,11 @@ class RateLimits:
         """Return the keys of the groups that have used tokens."""
         return [key for key, _ in self._buckets.items() if is_group_key(key)]
 
-    def prepare_group(self, queue: Queue, group: str) -> None:
-        """Prepare a queue for a task of a group: enable groups, and mark the group as throttled if it has no token."""
-        groups = queue.use_groups()
-        if self.throttled:  # a shortcut: usually no group is throttled
-            groups.set_throttled(group, group_key(queue.name, group) in self.throttled)
-
     def resume_queue(self, queue: Queue) -> None:
-        """Give a new queue its stored ``empty_at_us`` if it has a rate, and throttle its unnamed group if that has no token."""
+        """Move the stored ``empty_at_us`` into a new queue, or drop it if the queue has no rate."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
         self._remove_bucket(queue.name)
-        if group_key(queue.name, "") in self.throttled:
-            self.prepare_group(queue, "")
 
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""

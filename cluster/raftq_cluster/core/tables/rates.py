@@ -9,13 +9,17 @@ from typing import Final, NamedTuple
 
 _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000}
 _SECOND_MS: Final = 1_000
+# Wake-up times are rounded up to multiples of this many ms, so that high rates do not cause many log entries that only
+# advance the time. With a ``burst`` they are exact, because a small bucket would overflow meanwhile.
+WAKE_MS: Final = 10
 
 
 class Rate(NamedTuple):
-    """One token every ``spacing_us``. The bucket holds ``capacity`` tokens: one second's worth, but at least one."""
+    """One token every ``spacing_us``. The bucket holds ``capacity`` tokens: the ``burst``, or one second's worth."""
 
     spacing_us: int
     capacity: int
+    wake_step_ms: int  # waiting claims are woken at multiples of this
 
     def tokens(self, empty_at_us: int, now_ms: int) -> int:
         """Return how many tasks may be handed out now."""
@@ -30,14 +34,20 @@ class Rate(NamedTuple):
         """Return the time from which the next token is available."""
         return (empty_at_us + self.spacing_us + 999) // 1_000  # rounded up
 
+    def wake_ms(self, empty_at_us: int) -> int:
+        """Return when to wake the claims that wait for the next token, or 0 if no token has been used."""
+        step_ms = self.wake_step_ms
+        return (self.next_ms(empty_at_us) + step_ms - 1) // step_ms * step_ms if empty_at_us else 0
+
     def full_ms(self, empty_at_us: int) -> int:
         """Return the time from which the bucket is full again."""
         return (empty_at_us + self.capacity * self.spacing_us + 999) // 1_000
 
 
-def parse_rate(text: str) -> Rate:
+def parse_rate(text: str, burst: int | None = None) -> Rate:
     """Parse ``100/s``, ``20/m`` or ``5000/h``. The interval is rounded up, so the average rate is never too high."""
     count, unit = text.split("/")
     number, unit_ms = int(count), _UNITS_MS[unit]
     spacing_us = (unit_ms * 1_000 + number - 1) // number
-    return Rate(spacing_us, capacity=max(1, number * _SECOND_MS // unit_ms))
+    capacity = burst or max(1, number * _SECOND_MS // unit_ms)
+    return Rate(spacing_us, capacity, 1 if burst else WAKE_MS)

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import MAX_LEASE_MS, prefix_of
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import Count, Order, Positive, Rate
+from raftq_cluster.core.field_types import Burst, Count, Order, Positive, Rate
 
 MAX_PATTERNS: Final = 1_000  # patterns with settings; limited because a listing returns them all
 LEASE_MS_DEFAULT: Final = 60_000  # for claims that name no lease; TaskQ itself gives 60 to 90 s
@@ -43,6 +43,7 @@ class SettingsRow(NamedTuple):
     rate_per_group: Rate | None = None
     history_ms: Count | None = None  # 0 turns off what a less specific pattern has turned on
     retention_ms: Count | None = None  # likewise; see ``handlers/expiry``
+    burst: Burst | None = None  # the capacity of the token buckets of both rates
 
     @classmethod
     def of(cls, configure: Any) -> "SettingsRow":

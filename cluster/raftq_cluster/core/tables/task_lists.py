@@ -29,16 +29,18 @@ STRICT = "strict"  # fifo, and one task of a group at a time; see ``groups``
 DELETED: Final = -1
 # The ``pos`` of the first waiting task; the others have lower ones.
 WAITING: Final = -2
+BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 ms
 UNRANKED: Final = -(2**60)  # lower than the rank of any priority; see ``ReadyTasks.rank``
 
 
 # These two are base classes and not protocols, because the compiled build reads the fields of a protocol by name.
 @mypyc_attr(acyclic=True)
 class Item:
-    """The fields of a task that an order needs."""
+    """The fields of a task that orders and groups need."""
 
-    __slots__ = ("pos", "seq", "shared")
+    __slots__ = ("at", "pos", "seq", "shared")
 
+    at: int  # the arrival time, or the end of the lease
     pos: int  # the position in the ready list (0 or more), ``WAITING`` or less, or ``DELETED``
     seq: int  # the insertion number, from 1
     shared: SharedFields

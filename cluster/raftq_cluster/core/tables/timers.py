@@ -15,8 +15,9 @@ from sys import maxsize
 from typing import Final
 
 from raftq_cluster.core.field_types import is_suspended
-from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Task
+from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.sorted_list import SortedList
+from raftq_cluster.core.tables.task_lists import BUCKET_SHIFT
 
 # The largest bucket that is left unsorted; sorting it takes a few milliseconds.
 MAX_UNSORTED: Final = 5_000

@@ -64,7 +64,7 @@ def insert(state: State, insert: Insert, claimant: str) -> Task:  # noqa: C901, 
         task.shared = shared_with(kind, encoding, attempt, priority, group, optional, err)
         state.overhead.size_bytes += shared_bytes(task.shared)
         if group:
-            state.rate_limits.prepare_group(queue, group)
+            state.prepare_group(queue, group)
         if optional:
             state.count_bytes(task, optional_bytes(optional))
             state.task_keys.add(task)
@@ -249,7 +249,7 @@ def enter_queue(state: State, task: Task, name: str) -> None:
         task.queue.size_bytes -= link_bytes
         queue.size_bytes += link_bytes
     if task.shared.group:
-        state.rate_limits.prepare_group(queue, task.shared.group)
+        state.prepare_group(queue, task.shared.group)
     if task.id in state.logs:
         owned_logs.move_logs(state, task, queue)
     task.queue = queue

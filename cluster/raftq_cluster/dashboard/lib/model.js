@@ -22,7 +22,7 @@ export const emptyRow = (name) => ({
 export function rowOf({ queue, ...counts }) {
   if (!queue) return { ...emptyRow(counts.name), ...counts }
   const { max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order, kind } = queue
-  return { ...counts, maxRunning, rate, nextAt, oldest, paused, order, kind } // undefined: no limit
+  return { ...counts, maxRunning, rate, nextAt, oldest, paused, order, kind, snoozedUntil: queue.snoozed_until } // undefined: no limit
 }
 
 const MAX_RULE = 60 // characters displayed

@@ -22,6 +22,7 @@ import { listWorkflows, workflowTable } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const ROWS = 50
+const GROUPS = 10
 const SEARCHED = 500 // tasks per search request, with their values
 
 const first = (text) => {
@@ -107,6 +108,16 @@ const timings = ({ waited_ms: waited, ran_ms: ran }) => html`
         <tr><td class="none">${what}</td>${PERCENTILES.map((name) => html`<td class="n">${formatElapsed(times[name])}</td>`)}</tr>`))}
   </section>`
 
+const largestGroups = (groups) => html`
+  <section class="timings" aria-label="Groups">
+    <header><h2>Groups</h2><span class="note">largest backlogs</span></header>
+    ${table('plain', [['Group'], ['Waiting', 'n'], ['Running', 'n'], ['Oldest', 'n']],
+      groups.map(({ name, ready, running, oldest_ready_at: oldest, reason }) => html`
+        <tr><td><span class="id">${name || '(none)'}</span>${reason && html`<p class="note">${reason}</p>`}</td>
+          <td class="n">${count(ready)}</td><td class="n">${count(running)}</td>
+          <td class="n">${oldest ? formatDuration(now() - oldest) : '–'}</td></tr>`))}
+  </section>`
+
 const DONE = { configured: 'changed', paused: 'paused', resumed: 'resumed' }
 const changed = ({ kind, queue, by, at }, name) => html`
   ${queue === name ? 'Last' : `${queue} was last`} ${DONE[kind]} ${by && html`by <b>${by}</b>,`} ${ago(at, now())}`
@@ -140,7 +151,7 @@ class Queue extends Page {
     const named = states.find((each) => each === this.params.get('state'))
     this.tab ??= named ?? states.find((each) => stats[each]) ?? 'waiting' // and it stays open
     const { tab, query } = this
-    const [list, series, durations, changes, reason] = await Promise.all([
+    const [list, series, durations, changes, reason, { groups }] = await Promise.all([
       tab === 'suspended'
         ? listWorkflows({ workflow: name, state: tab }, ROWS).then(({ workflows }) => workflows)
         : listOf(STATES[tab].of(name), query),
@@ -148,11 +159,12 @@ class Queue extends Page {
       get('/v1/durations', { exact: name }),
       changesOf(name),
       reasonIn(name),
+      read('/v1/groups', { queue: name, limit: GROUPS }),
     ])
-    return { stats, tab, query, list, reason, settings, series, durations: durations.queues[0], change: changes.at(-1) }
+    return { stats, tab, query, list, reason, groups, settings, series, durations: durations.queues[0], change: changes.at(-1) }
   }
 
-  view({ stats, tab, query, list, reason, settings, series, durations, change }) {
+  view({ stats, tab, query, list, reason, groups, settings, series, durations, change }) {
     const { name } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
@@ -166,7 +178,9 @@ class Queue extends Page {
           tab === 'failed' && stats.failed > 0 &&
             button('retry', `Retry ${exact(stats.failed)}`,
               { key: 'r', kind: 'primary', requires: retryPermissions(this.failures) }),
-          stats.paused ? button('resume', 'Resume', { key: 'p', requires }) : button('pause', 'Pause', { key: 'p', requires }),
+          stats.paused || stats.snoozedUntil
+            ? button('resume', 'Resume', { key: 'p', requires })
+            : button('pause', 'Pause', { key: 'p', requires }),
           button('add', 'Add task', { requires: `insert:${name}` }),
           button('editSettings', 'Settings', { requires }),
           html`<a class="button" href="${eventsPage(name)}">Events</a>`,
@@ -190,6 +204,7 @@ class Queue extends Page {
               ${stats.kind === 'workflow' && html`<a href="${workflowsPage({ workflow: name })}">Search its workflows</a>`}</p>`}
         </section>
         <aside class="section" aria-label="Timings and settings">
+          ${groups.some((group) => group.name) && largestGroups(groups)}
           ${durations && timings(durations)}
           <h2>Settings</h2>
           <dl class="details">${settingsFor(name).map(({ name: key, title, kind, effect }) => {

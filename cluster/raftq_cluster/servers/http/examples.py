@@ -488,6 +488,27 @@ EXAMPLES: Final[dict[str, Example]] = {
     "settings": Example(
         {}, {"settings": [{"pattern": "/mail/*", "order": "fifo", "paused": False}]}
     ),
+    "groups": Example(
+        {"queue": "/mail/out"},
+        {
+            "groups": [
+                {
+                    "queue": "/mail/out",
+                    "name": "acme",
+                    "ready": 1_200,
+                    "running": 0,
+                    "oldest_ready_at": 1_800_000_000_000,
+                    "code": "snoozed",
+                    "reason": "the group acme is snoozed for another 8s (HTTP 429)",
+                    "until": 1_800_000_060_000,
+                }
+            ]
+        },
+    ),
+    "pause_group": Example(
+        {"queue": "/mail/out", "group": "acme", "duration_ms": 600_000, "reason": "maintenance"}, {}
+    ),
+    "resume_group": Example({"queue": "/mail/out", "group": "acme"}, {}),
     "configure": Example(
         {"pattern": "/mail/*", "order": "fifo", "paused": False, "max_lease_ms": 600_000}, {}
     ),

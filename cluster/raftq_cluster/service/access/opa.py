@@ -406,7 +406,7 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
             yield from (Requirement(READ, queue) for queue in queues.values())
         case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
             yield from (Requirement(READ, queue) for queue in queues_of(query.queue))
-        case queries.Tasks() | queries.GroupUse() | queries.QueueSettings() | queries.Statuses():
+        case queries.Tasks() | queries.Groups() | queries.QueueSettings() | queries.Statuses():
             yield Requirement(READ, query.queue)
         case queries.Docs():
             yield Requirement(READ, query.namespace, is_namespace=True)

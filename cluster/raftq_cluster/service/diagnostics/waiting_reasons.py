@@ -19,12 +19,14 @@ from typing import Final
 
 from msgspec import MsgspecError, json
 
-from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason, Snoozed
+from raftq.wire.command_line import command_line, quoted
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason, ReasonCode, Snoozed
 from raftq.wire.durations import format_duration
+from raftq.wire.groups import Group
 from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import is_done_queue, role_of
+from raftq.wire.printable import printable
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import (
@@ -34,8 +36,8 @@ from raftq_cluster.core.field_types import (
     is_suspended,
     reason_code_of,
 )
-from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
+from raftq_cluster.core.outcomes import GroupStats, Pause, QueueStats, TaskRow
+from raftq_cluster.core.queries import Groups, Queues, Statuses, Tasks, Time
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.workflow_problems import code_mismatch_advice
@@ -112,10 +114,12 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int, depth: int 
     if not queues:  # the task has left the queue since it was read
         return Reason(code="busy", text="it is ready")
     (queue,) = queues
-    limit = None
-    if queue.paused or not is_started(task.optional):  # only a pause holds back a wake-up
-        limit = blocking_limit(queue, now_ms)
-        limit = limit or await _blocking_group_limit(service, queue, task.group, now_ms)
+    (group,) = (await service.read(Groups(task.queue, group=task.group), stale=True)).value
+    limit = _pause_of(queue, group, now_ms)
+    if not is_started(task.optional):  # no limit holds back a wake-up
+        limit = (
+            limit or _blocking_limit(queue, now_ms) or _blocking_group_limit(queue, group, now_ms)
+        )
     return limit or await _worker_reason(service, queue, now_ms)
 
 
@@ -234,12 +238,64 @@ def _has_error(task: TaskRow) -> bool:
     return task.err != "" and not _needs_other_code(task)
 
 
-def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
-    """Return the reason if a queue's settings (pause, ``max_running`` or rate) block its ready tasks; else None."""
-    name = queue.name
+async def group_documents(
+    service: ServiceApi, name: str, rows: Sequence[GroupStats]
+) -> list[Group]:
+    """Return the documents for some groups of a queue, each with what holds it back."""
+    now_ms = (await service.read(Time(), stale=True)).value
+    queues = (await service.read(Queues(prefixes=(), names=(name,), limit=1), stale=True)).value
+    documents = []
+    for row in rows:
+        document = Group(
+            queue=name,
+            name=row.name,
+            ready=row.ready,
+            running=row.running,
+            oldest_ready_at=row.oldest_ready_at,
+        )
+        reason = row.pause and _pause_reason(row.pause, now_ms)
+        for queue in queues:  # none if it is empty
+            reason = _pause_of(queue, row, now_ms)
+            if row.ready:
+                reason = (
+                    reason
+                    or _blocking_group_limit(queue, row, now_ms)
+                    or _blocking_limit(queue, now_ms)
+                )
+        if reason:
+            document.code, document.reason, document.until = reason.code, reason.text, reason.until
+        documents.append(document)
+    return documents
+
+
+def _pause_of(queue: QueueStats, group: GroupStats, now_ms: int) -> Reason | None:
+    """Return the reason if a queue or its group is paused or snoozed. Of several, it is the one that lasts longest."""
     if queue.paused:
-        do = settings_command("resume", name)
-        return Reason(code="paused", text=f"the queue {name} is paused", do=do)
+        do = settings_command("resume", queue.name)
+        return Reason(code="paused", text=f"the queue {queue.name} is paused", do=do)
+    pause, until = group.pause, queue.snoozed_until
+    if until and (pause is None or 0 < pause.until < until):
+        pause = Pause(queue.name, None, True, until, queue.snooze_reason or "")
+    return pause and _pause_reason(pause, now_ms)
+
+
+def _pause_reason(pause: Pause, now_ms: int) -> Reason:
+    code: ReasonCode = "snoozed" if pause.is_snooze else "paused"
+    subject = f"the queue {pause.queue}" if pause.group is None else _group_text(pause.group)
+    end = f" for another {format_duration(max(0, pause.until - now_ms))}" if pause.until else ""
+    why = f" ({printable(pause.reason)})" if pause.reason else ""
+    options = "" if pause.group is None else f"--group {quoted(pause.group)}"
+    do = f"{'to end that now: ' if pause.until else ''}{settings_command('resume', pause.queue, options)}"
+    return Reason(code=code, text=f"{subject} is {code}{end}{why}", do=do, until=pause.until)
+
+
+def _group_text(group: str) -> str:
+    return f"the group {group}" if group else "the group of tasks without group="
+
+
+def _blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
+    """Return the reason if a queue's ``max_running`` or rate blocks its ready tasks; else None."""
+    name = queue.name
     running = queue.running or queue.claimed
     if queue.max_running is not None and running >= queue.max_running:
         do = f"to raise the limit: {settings_command('set', name, '--max-running NUMBER')}"
@@ -256,7 +312,8 @@ def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
 
 def is_waiting_for_workers(queue: QueueStats, now_ms: int) -> bool:
     """Return whether its settings allow workers to claim some of a queue's ready tasks."""
-    return blocking_limit(queue, now_ms) is None or bool(queue.woken and not queue.paused)
+    is_allowed = _blocking_limit(queue, now_ms) is None or bool(queue.woken)
+    return is_allowed and not (queue.paused or queue.snoozed_until)
 
 
 def settings_command(verb: str, queue: str, options: str = "") -> str:
@@ -264,18 +321,14 @@ def settings_command(verb: str, queue: str, options: str = "") -> str:
     return command_line(f"raftq queues {verb}", queue, options=options)
 
 
-async def _blocking_group_limit(
-    service: ServiceApi, queue: QueueStats, group: str, now_ms: int
-) -> Reason | None:
-    limit, rate = queue.max_running_per_group, queue.rate_per_group
-    if limit is None and rate is None:
-        return None
-    claimed, next_at = (await service.read(GroupUse(queue.name, group), stale=True)).value
-    group = f"the group {group}" if group else "the default group (no group=)"
-    if limit is not None and claimed >= limit:
-        text = f"{_running_text(claimed, group)}, which is its concurrency limit"
-        if queue.order == "strict":
-            text = f"the order is strict, and another task of {group} is running or waits for its retry"
+def _blocking_group_limit(queue: QueueStats, stats: GroupStats, now_ms: int) -> Reason | None:
+    limit, rate, next_at = queue.max_running_per_group, queue.rate_per_group, stats.next_claim_at
+    group = _group_text(stats.name)
+    if queue.order == "strict" and (stats.running or stats.retrying):
+        text = f"the order is strict, and another task of {group} is running or waits for its retry"
+        return Reason(code="max_running_per_group", text=text)
+    if limit is not None and stats.running >= limit:
+        text = f"{_running_text(stats.running, group)}, which is its concurrency limit"
         return Reason(code="max_running_per_group", text=text)
     if next_at > now_ms:
         next_in = format_duration(next_at - now_ms)

@@ -20,6 +20,7 @@ from msgspec import UNSET, Raw, UnsetType, json, msgpack
 from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_to_json
+from raftq.wire.groups import PauseGroupRequest, ResumeGroupRequest
 from raftq.wire.names import is_sqs_queue
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.core import operations as op
@@ -260,6 +261,24 @@ def configure_of(
     return _with_key(key, op.ChangeSettings(op.CHANGE_SETTINGS, (), tuple(fields), configure))
 
 
+def pause_group_of(_service: Builder, document: ResumeGroupRequest, _fmt: Format) -> op.PauseGroup:
+    """Build the operation that pauses or resumes a group. Raises as :func:`claim_of`."""
+    check_queue(document.queue)
+    if document.queue.endswith("*"):
+        raise Refusal("invalid", "a group is paused in one queue, not in a pattern", field="queue")
+    check_group(document.group)
+    if document.claimant:
+        check_claimant(document.claimant)
+    operation = op.PauseGroup(
+        op.PAUSE_GROUP, (), document.queue, document.group, False, claimant=document.claimant
+    )
+    if isinstance(document, PauseGroupRequest):
+        operation = operation._replace(
+            is_paused=True, ms=document.duration_ms, reason=document.reason
+        )
+    return _with_key(document.idempotency_key, operation)
+
+
 def forget_of(_service: Builder, document: wire.ForgetRequest, _fmt: Format) -> op.Forget:
     """Build the operation that deletes idempotency keys. Raises as :func:`claim_of`."""
     for key in document.keys:
@@ -382,6 +401,8 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         suspend=document.suspend,
         status=status_of(document.status, path, fmt),
         force=document.force,
+        snooze=document.snooze,
+        snooze_reason=document.snooze_reason,
     )
     return op.Change(
         document.id,

@@ -1,0 +1,70 @@
+"""Documents to list, pause and resume the groups of a queue. The tasks without a group are the group ``""``."""
+
+from typing import Annotated, Final, Literal
+
+from msgspec import UNSET, Meta, UnsetType
+
+from raftq.wire.diagnosis import ReasonCode
+from raftq.wire.documents import (
+    Document,
+    DurationMs,
+    IdempotencyKey,
+    PauseReason,
+    QueueName,
+    Reply,
+    TopLevelReply,
+)
+
+MAX_GROUPS: Final = 1_000  # in one response
+
+
+class GroupsRequest(Document):
+    """List the groups of a queue that have the most ready tasks. A group without tasks is listed only while it is paused or snoozed."""
+
+    queue: QueueName
+    limit: Annotated[int, Meta(ge=1, le=MAX_GROUPS)] = 20
+    consistency: Literal["linearizable", "stale"] = "linearizable"
+
+
+class Group(Reply, kw_only=True):
+    """The backlog of one group in one queue.
+
+    ``running`` counts its claimed tasks and started workflows. ``oldest_ready_at`` is the arrival time of its oldest ready
+    task, to about a second. If a pause, a snooze or a limit holds the group back, ``code`` and ``reason`` say which, as in
+    the reason of a task, and ``until`` when that ends, if it is known.
+    """
+
+    queue: str
+    name: str
+    ready: int
+    running: int
+    oldest_ready_at: int | None
+    code: ReasonCode | UnsetType = UNSET
+    reason: str = ""
+    until: int = 0
+
+
+class GroupsReply(TopLevelReply, kw_only=True):
+    """The groups, the one with the most ready tasks first."""
+
+    groups: list[Group]
+
+
+class ResumeGroupRequest(Document):
+    """End the pause and the snooze of a group, if it has any. ``claimant`` is as in a change of settings."""
+
+    queue: QueueName
+    group: Annotated[str, Meta(max_length=64)]
+    claimant: Annotated[str, Meta(max_length=64)] = ""
+    idempotency_key: IdempotencyKey = ""
+
+
+class PauseGroupRequest(ResumeGroupRequest):
+    """Stop claims of a group's tasks in one queue, for ``duration_ms``, or if that is 0, until the group is resumed.
+
+    This replaces an earlier pause of the group. The queue need not have tasks. Claimed tasks can be finished, and ready
+    ones can still expire. ``reason`` appears in the explanations of why a task waits.
+    """
+
+    duration_ms: DurationMs = 0
+    reason: PauseReason = ""

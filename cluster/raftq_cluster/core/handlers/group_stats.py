@@ -1,0 +1,36 @@
+"""Answer the query ``Groups`` from the counts that each group keeps, without reading a task."""
+
+from collections.abc import Generator
+from heapq import nsmallest
+from typing import Final
+
+from raftq_cluster.core import queries
+from raftq_cluster.core.handlers import group_rates
+from raftq_cluster.core.outcomes import GroupStats
+from raftq_cluster.core.state import State
+
+MAX_SCANNED: Final = 2_000  # groups that are compared per batch (1 to 2 ms of work)
+
+
+def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:
+    """Return the groups with the most ready tasks. Each row shows its group as of the last batch."""
+    if query.group is not None:
+        return [_stats(state, query.queue, query.group)]
+    queue = state.queues.get(query.queue)
+    own = [] if queue is None else [""] if queue.groups is None else queue.groups.names()
+    paused = [pause.group for pause in state.pauses.by_queue.get(query.queue, {}).values()]
+    names = list(dict.fromkeys(own + [group for group in paused if group is not None]))
+    top: list[tuple[int, str]] = []
+    for begin in range(0, len(names), MAX_SCANNED):
+        batch = names[begin : begin + MAX_SCANNED]
+        top += [(0 if queue is None else -queue.ready_in(name), name) for name in batch]
+        top = nsmallest(query.limit, top)
+        yield
+    return [_stats(state, query.queue, name) for _, name in top]
+
+
+def _stats(state: State, name: str, group: str) -> GroupStats:
+    queue = state.queues.get(name)
+    stats = GroupStats(group) if queue is None else queue.group_stats(group)
+    next_claim_at = 0 if queue is None else group_rates.next_claim_at(state, queue, group)
+    return stats._replace(next_claim_at=next_claim_at, pause=state.pauses.blocking(name, group))

@@ -1,0 +1,100 @@
+"""The groups that an operator has paused, and the groups and queues that a worker has snoozed.
+
+A pause and a snooze have the same effect: no task of the group or queue can be claimed, not even a started workflow.
+They are separate rows, so that a snooze never ends or shortens a pause. Rows are independent of tasks, because a pause
+must also hold for a queue that is empty now. ``handlers/pauses`` changes them. The pause of a whole queue is a setting.
+"""
+
+from typing import Final
+
+from raftq.wire.names import prefix_of
+from raftq_cluster.core.outcomes import Pause
+from raftq_cluster.core.tables.sorted_list import Deadlines
+
+# Of pauses, and likewise of snoozes: how many there can be, and how many of them in one prefix.
+MAX_PAUSES: Final = 100_000
+MAX_PREFIX_PAUSES: Final = 10_000
+_ALL_PREFIXES: Final = " "  # is in no name
+
+
+def _key(queue: str, group: str | None, is_snooze: bool) -> str:
+    return f"{queue} {is_snooze:d}" if group is None else f"{queue} {is_snooze:d} {group}"
+
+
+class PauseTable:
+    """All pauses and snoozes. A row holds until it is removed, even if its time has passed."""
+
+    __slots__ = ("_counts", "_ends", "by_queue", "size")
+
+    def __init__(self) -> None:
+        self.by_queue: dict[str, dict[str, Pause]] = {}  # queue -> key -> row
+        self.size = 0
+        self._ends = Deadlines()  # by key, of the rows that have an end
+        self._counts: dict[tuple[str, bool], int] = {}  # by prefix and ``is_snooze``
+
+    def get(self, queue: str, group: str | None, *, is_snooze: bool) -> Pause | None:
+        """Return the pause or the snooze of a group, or with a ``group`` of None, of the whole queue."""
+        rows = self.by_queue.get(queue)
+        return None if rows is None else rows.get(_key(queue, group, is_snooze))
+
+    def blocking(self, queue: str, group: str | None) -> Pause | None:
+        """Like ``get``, but return the pause if there is one, and otherwise the snooze."""
+        return self.get(queue, group, is_snooze=False) or self.get(queue, group, is_snooze=True)
+
+    def has_room_for(self, pause: Pause) -> bool:
+        """Return whether ``put`` would stay within the limits."""
+        is_snooze = pause.is_snooze
+        return self.get(pause.queue, pause.group, is_snooze=is_snooze) is not None or (
+            self._counts.get((_ALL_PREFIXES, is_snooze), 0) < MAX_PAUSES
+            and self._counts.get((prefix_of(pause.queue), is_snooze), 0) < MAX_PREFIX_PAUSES
+        )
+
+    def put(self, pause: Pause) -> None:
+        """Add a row, or replace the one of the same kind for its group."""
+        key, rows = (
+            _key(pause.queue, pause.group, pause.is_snooze),
+            self.by_queue.setdefault(pause.queue, {}),
+        )
+        if key not in rows:
+            self._count(pause, 1)
+        rows[key] = pause
+        if pause.until:
+            self._ends.put(key, pause.until)
+        else:
+            self._ends.remove(key)
+
+    def remove(self, pause: Pause) -> None:
+        """Remove an existing row."""
+        key, rows = _key(pause.queue, pause.group, pause.is_snooze), self.by_queue[pause.queue]
+        del rows[key]
+        if not rows:
+            del self.by_queue[pause.queue]
+        self._ends.remove(key)
+        self._count(pause, -1)
+
+    def _count(self, pause: Pause, delta: int) -> None:
+        self.size += delta
+        for prefix in (_ALL_PREFIXES, prefix_of(pause.queue)):
+            if count := self._counts.pop((prefix, pause.is_snooze), 0) + delta:
+                self._counts[prefix, pause.is_snooze] = count
+
+    def next_end_ms(self) -> int | None:
+        """Return when the next row ends, or None if none has an end."""
+        return self._ends.next_ms()
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return whether the time of a row has passed."""
+        return self._ends.is_due(now_ms)
+
+    def due(self, now_ms: int, limit: int) -> list[Pause]:
+        """Return up to ``limit`` rows whose time has passed, the earliest first."""
+        return [self.by_queue[key.partition(" ")[0]][key] for key in self._ends.due(now_ms, limit)]
+
+    def rows(self) -> list[Pause]:
+        """Return all rows. Their order is not part of the state."""
+        return [pause for rows in self.by_queue.values() for pause in rows.values()]
+
+    def of_prefix(self, prefix: str) -> list[Pause]:
+        """Return the rows of a prefix, sorted by their keys."""
+        own = [rows for queue, rows in self.by_queue.items() if prefix_of(queue) == prefix]
+        return [pause for _, pause in sorted([item for rows in own for item in rows.items()])]
