@@ -9,7 +9,7 @@ from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.definition import active_run, app_state, options_of
-from raftq.jobs.functions import JobFunction, prepare
+from raftq.jobs.functions import JobFunction, prepare, with_inherited
 from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.progress import read_only
@@ -138,6 +138,8 @@ class CurrentJob(MigrationHints):
     def then(self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
 
+        It inherits this job's ``group`` and ``priority``, unless its options name others.
+
         The follow-up can have the key of this job, which is free then. If another job has its key, the rules of
         ``enqueue`` apply when this job finishes. So the returned handle cannot tell whether it is a duplicate.
 
@@ -150,6 +152,7 @@ class CurrentJob(MigrationHints):
                 "a follow-up cannot have connection=: it is part of this job's commit"
             )
         job, insert = prepare(function, args, kwargs)
+        insert = with_inherited(insert, function, self.task)
         with app_state(function.app).around_enqueue(job, insert):
             self._state.add_follow_up(job, insert)
         return job

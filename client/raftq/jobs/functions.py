@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import datetime
 from functools import partial, update_wrapper
 from inspect import isawaitable, iscoroutine
@@ -22,6 +23,8 @@ from typing import (
     Self,
     TypeVar,
 )
+
+from msgspec import UNSET, UnsetType
 
 from raftq.client.calls import in_workflow_body, refuse_workflow_body
 from raftq.client.sync_client import bridge_of
@@ -53,7 +56,7 @@ from raftq.jobs.migration_hints import (
 )
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.jobs.serialization.json_types import decode_custom, encode_custom
-from raftq.model.tasks import Insert
+from raftq.model.tasks import Insert, Task
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
@@ -114,15 +117,16 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         at: datetime | None = None,
         after: Sequence[Job[Any]] = (),
         after_any_end: bool = False,
-        priority: int = 0,
-        group: str | int = "",
+        priority: int | UnsetType = UNSET,
+        group: str | int | UnsetType | None = UNSET,
         keep: Duration | None = None,
         expires: Duration | None = None,
         connection: Any = None,
     ) -> Self:
         """Return a copy of the function that enqueues its jobs with these options, added to any earlier ones.
 
-        A default value, such as ``priority=0``, counts as not given, so it does not undo an earlier option.
+        A default value, such as ``key=None``, counts as not given, so it does not undo an earlier option.
+        A child or a follow-up inherits ``group`` and ``priority``; ``group=None`` and ``priority=0`` opt out.
 
         Args:
             key: allow only one job of this function with this key at a time. If the key is in use, nothing changes,
@@ -164,8 +168,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             "after": after or None,
             "after_any_end": after_any_end or None,
             "connection": connection,
-            "priority": priority or None,
-            "group": _stored_group(group) or None,
+            "priority": None if priority is UNSET else priority or 0,
+            "group": None if group is UNSET else _stored_group(group),
             "keep_ms": None if keep is None else duration_ms(keep),
             "expires_ms": None if expires is None else duration_ms(expires),
         }
@@ -404,6 +408,16 @@ def _check_rerun(options: CallOptions, config: JobConfig) -> None:
         raise ValueError("rerun= cannot be used for an external job")
     if options.get("connection") is not None:
         raise ValueError("rerun= cannot be combined with connection=")
+
+
+def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task) -> Insert:
+    """Return the insert of a child or follow-up with the group and priority of ``parent``, unless it names its own."""
+    options = options_of(function)
+    return replace(
+        insert,
+        group=options.get("group", parent.group),
+        priority=options.get("priority", parent.priority),
+    )
 
 
 def _new_id() -> str:

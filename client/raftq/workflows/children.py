@@ -11,10 +11,11 @@ from secrets import token_hex
 import msgspec
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import InvalidRequest, RaftqError, TooLarge
+from raftq.errors import DependencyError, InvalidRequest, MisuseError, RaftqError, TooLarge
 from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.enqueue import never_duplicate
+from raftq.jobs.functions import with_inherited
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
@@ -37,7 +38,7 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
     }
     header |= job_state.header_of_value(call.insert.value)
     return replace(
-        never_duplicate(call.insert),
+        with_inherited(never_duplicate(call.insert), call.function, parent),
         id=f"{run}.{number}.{token_hex(8)}",
         value=job_state.with_header(call.insert.value, header),
         parent="" if command.kind == "enqueue" else parent.id,
@@ -51,6 +52,17 @@ def drop_validated(command: Command) -> bool:
     value = job_state.with_header(call.insert.value, job_state.without_fields(header, VALIDATED))
     command.action = call._replace(insert=replace(call.insert, value=value))
     return VALIDATED in header
+
+
+def refusal_of(command: Command, *, needs_held_slot: bool) -> RaftqError:
+    """Return the error for a child that the cluster has refused: because of a limit, or else because of its key."""
+    call: ChildCall = command.action
+    if call.insert.key and not needs_held_slot:
+        return DependencyError(f"the key of the child is in use in {command.row.name}")
+    return MisuseError(
+        f"the child could wait forever for a slot of {call.insert.queue} that this workflow or its ancestor holds: give it"
+        f" another group, with {call.function.name}.options(group=…), or if the limit is max_running, raise that"
+    )
 
 
 async def key_takeover(

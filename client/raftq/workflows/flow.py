@@ -317,6 +317,10 @@ class AsyncFlow(BaseFlow):
     ) -> asyncio.Future[R]:
         """Run a job or a workflow on any worker. The future has its result, or raises its exception.
 
+        It inherits this workflow's ``group`` and ``priority``, unless its options name others. The future raises
+        ``MisuseError`` if the child needs a slot that this workflow or an ancestor holds, as in a recursion with
+        ``max_running_per_group``.
+
         Cancelling the future, or this workflow, cancels the child. The future raises ``ChildCancelled`` if someone else
         has cancelled or deleted it, or it has expired; ``DependencyError`` if its ``key`` is in use; and ``TypeError``
         if another program has finished it with a result that does not match its return type hint.
@@ -331,6 +335,7 @@ class AsyncFlow(BaseFlow):
     ) -> asyncio.Future[str]:
         """Enqueue a job or a workflow exactly once, without waiting for it to run. The future has its id.
 
+        It inherits as a :meth:`child` does.
         If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is replaced.
         """
         return self._insert("enqueue", function, args, kwargs, lambda id_, _meta, _memo: id_)

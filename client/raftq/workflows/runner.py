@@ -102,6 +102,7 @@ class Runner:
         self._first_messages: list[LogRecord] | None = None  # which came with the journal
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._is_cached = False  # whether the machine outlives this claim
+        self._without_slot: set[Command] = set()  # children that need a slot of an ancestor
         self._refusal = ""  # why children are still pending
         self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
         self._reported: wire.Waits | None = None  # during this claim
@@ -505,15 +506,7 @@ class Runner:
                     map(children.drop_validated, inserts)
                 ):
                     continue
-                conflicting = _conflicting(inserts, error)
-                for command in conflicting:
-                    client = self._services.client
-                    conflicts[command] = (
-                        await children.key_takeover(client, inserts[command], self._machine)
-                        if command not in conflicts
-                        else None
-                    )
-                if not conflicting:
+                if not await self._note_conflicts(inserts, error, conflicts):
                     # A full queue must not cost the results of steps, so try with fewer children.
                     max_children = (len(inserts) + 2) // 4
                     self._refusal = "" if max_children else f"a child cannot be enqueued: {error}"
@@ -526,6 +519,26 @@ class Runner:
         if not self._machine.decoded.fit(fed):  # their arguments may depend on the rest
             return [command for command in commands if command.kind == "timer"]
         return [command for command in commands if command not in postponed]
+
+    async def _note_conflicts(
+        self,
+        inserts: dict[Command, Insert],
+        error: RaftqError,
+        conflicts: dict[Command, Change | None],
+    ) -> bool:
+        """Add the refused children to ``conflicts``, each with the change that resolves it, if any. Return whether there are some."""
+        with_used_key, without_slot = (
+            _refused(inserts, error, reason) for reason in ("exists", "claimed")
+        )
+        for command in with_used_key:
+            conflicts[command] = (
+                await children.key_takeover(self._services.client, inserts[command], self._machine)
+                if command not in conflicts
+                else None
+            )
+        conflicts |= dict.fromkeys(without_slot)
+        self._without_slot |= without_slot
+        return bool(with_used_key or without_slot)
 
     async def _copy_journals(self, inserts: dict[Command, Insert]) -> list[Append]:
         """Return the journals of the children that resume failed ones. Remove those whose original is no longer kept."""
@@ -667,7 +680,7 @@ class Runner:
         elif not child and command.resumes:
             self._end_command(wire.Stopped(number))
         elif not child:
-            error = DependencyError(f"the key of the child is in use in {command.row.name}")
+            error = children.refusal_of(command, needs_held_slot=command in self._without_slot)
             self._end_command(wire.Failed(number, store_error(error)))
         elif command.must_stop and command.undo is None:
             self._handled.add(number)
@@ -699,8 +712,8 @@ def _limited(commands: list[Command], max_children: int) -> list[Command]:
     return [command for command in commands if command not in left_out][:MAX_ENTRY_COMMANDS]
 
 
-def _conflicting(inserts: dict[Command, Insert], error: RaftqError) -> set[Command]:
-    """Return the commands whose tasks were refused because their keys are in use."""
+def _refused(inserts: dict[Command, Insert], error: RaftqError, reason: str) -> set[Command]:
+    """Return the commands whose tasks were refused: with ``exists`` for their keys, with ``claimed`` for a limit."""
     failed = error.failed if isinstance(error, DependencyError) else []
-    ids = {part.id for part in failed if part.reason == "exists"}
+    ids = {part.id for part in failed if part.reason == reason}
     return {command for command, insert in inserts.items() if insert.id in ids}
