@@ -384,14 +384,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         Queue.claimable_count,
         "self.woken() + ",
         "",
-        "a claim misses a ready task",
+        "a claim misses a task",
         38,
     ),
     "a claim at a limit takes a new task": (
-        Queue.next_at_limit,
-        "self.allowed_starts(now_ms)",
+        Queue._may_start,
+        "self.allowed_starts(now_ms) > 0",
         "True",
-        "a claim exceeds a rate",
+        "a claim ignores a limit",
         38,
     ),
     "a restore counts no started workflow": (

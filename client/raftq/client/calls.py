@@ -38,6 +38,7 @@ from raftq.wire import documents
 from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.durations import duration_ms
 from raftq.wire.events import EventsRequest
+from raftq.wire.groups import ResumeGroupRequest
 from raftq.wire.jobs import ActionRequest, RunAgainRequest
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.streams import StreamRequest
@@ -201,6 +202,7 @@ class Calls:
         document: documents.ModifyRequest
         | documents.RenewRequest
         | ConfigureRequest
+        | ResumeGroupRequest
         | ClaimDocsRequest
         | ActionRequest
         | RunAgainRequest,
