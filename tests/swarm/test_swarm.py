@@ -139,7 +139,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         Queue.claimable_count,
         "self.has_overdue_task(now_ms)",
         "False",
-        "an expired task is delivered",
+        "a claim ignores a limit",
         1081,
     ),
     "a move does not restart the retention": (
@@ -160,7 +160,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         Queue.free_slots,
         "- self.running()",
         "- self.running() + 1",
-        "too many tasks are held",
+        "a claim ignores a limit",
         20,
     ),
     "a claim uses no rate token": (
@@ -483,7 +483,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "owner.order != PRIORITY",
         "True",
         "a claim differs from the model",
-        6,
+        44,
     ),
     "a group that is served keeps its turn": (
         GroupedReady.take_of,
@@ -497,14 +497,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         " or self.max_running_per_group or effective",
         " or effective",
         "a claim ignores a limit",
-        6,
+        161,
     ),
     "a new queue forgets its pauses": (
         State.prepare_group,
         "if self.pauses.size",
         "if False",
-        "a claim ignores a limit or a pause",
-        6,
+        "recount differs",
+        44,
     ),
     "a retry runs again": (
         idempotency.run_once,
