@@ -119,6 +119,18 @@ def test_fence_lets_claims_and_renewals_continue_in_other_prefixes(is_restricted
     assert ([row.id for row in renewed], lost) == ([staying.id], ())
 
 
+def test_move_keeps_pauses():
+    old, new = DocTable(), DocTable()
+    pause = op.PauseGroup(op.PAUSE_GROUP, (), "/ns/q", "g", True)
+    old.do(pause)
+    old.insert("/ns/q", group="g")
+    move(old, new)
+    assert new.claim("/ns/q") == ()
+    assert (old.machine.pauses.rows(), old.do(pause).code) == ([], "unavailable")
+    new.do(pause._replace(is_paused=False))
+    assert new.claim("/ns/q")
+
+
 def test_move_keeps_order_limits_dependencies_docs_and_counters():
     old, new = DocTable(), DocTable()
     old.do(configure("/ns/*", order="fifo")._replace(max_running=1))
