@@ -203,6 +203,11 @@ DRAWERS: Final[dict[type, Callable[[TeamDrawer], list[Any]]]] = {
     op.ChangeSettings: lambda it: [
         op.ChangeSettings(op.CHANGE_SETTINGS, it._header(), ["lease_ms"], it._configure())
     ],
+    op.PauseGroup: lambda it: [
+        op.PauseGroup(
+            op.PAUSE_GROUP, it._header(), it._pick(FUNCTIONS), "g", it._pick((True, False))
+        )
+    ],
     op.Forget: lambda _: [op.Forget(op.FORGET, (), ("team-a", "team-b", "k0"))],
     # No client may send the others.
     op.Withdraw: lambda _: [op.Withdraw(op.WITHDRAW, op.RequestHeader("team-a"))],
@@ -280,6 +285,7 @@ class _Checker:
         self._header = op.header_of(operation)
         self._masks = masks_of(self._header.token)
         self._docs, self._settings = _observe_docs(machine), set(machine.settings.rows())
+        self._pauses = set(machine.pauses.rows())
         self._key_bytes, self._bytes = (
             Counter(machine.keys.bytes_by_token),
             bytes_by_prefix(machine),
@@ -295,6 +301,8 @@ class _Checker:
         self._check_docs()
         for row in self._settings.symmetric_difference(self._machine.settings.rows()):
             self._needs("settings change", ADMIN, row.pattern)
+        for pause in self._pauses.symmetric_difference(self._machine.pauses.rows()):
+            self._needs("a group is paused or resumed", ADMIN, pause.queue)
         self._check_quotas(after)
 
     def _check_docs(self) -> None:

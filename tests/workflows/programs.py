@@ -214,7 +214,10 @@ class Interpreter:
     _failing_job = _job
 
     async def _child(self, node: Node) -> Any:
-        return await self._flow.child(self._world.workflow, node.parts[0].label)
+        group = f"{self._flow.id}-{node.label}"[-60:]  # its parent holds a slot of its own group
+        return await self._flow.child(
+            self._world.workflow.options(group=group), node.parts[0].label
+        )
 
     async def _sleep(self, node: Node) -> None:
         await asyncio.sleep(node.seconds)

@@ -25,7 +25,7 @@ In the order ``strict``, the limit is 1, and a group is also skipped while one o
 claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change to that
 order moves no group either.
 
-A started workflow (``State.note_start``) counts as held by its group until it leaves the queue. No limit may keep it from
+A started workflow (``State.note_workflow_start``) counts as held by its group until it leaves the queue. No limit may keep it from
 waking up, so when it is ready, it is in the group's *twin*: a second group of the same name, which has no limit and is
 never throttled, but is paused with the group. Twins take turns with the other groups, and have a run queue of their own.
 """

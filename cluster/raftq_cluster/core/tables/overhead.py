@@ -25,7 +25,7 @@ _ERROR_BYTES: Final = 130
 _WIDE_TEXT_FACTOR: Final = 3
 
 # Of what tasks can share.
-QUEUE_BYTES: Final = 1_650
+QUEUE_BYTES: Final = 1_870
 GROUPED_QUEUE_BYTES: Final = 950  # in addition, once the queue has had a task with a group
 GROUP_BYTES: Final = 900
 PAUSE_BYTES: Final = 700

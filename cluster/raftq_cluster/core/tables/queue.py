@@ -274,21 +274,8 @@ class Queue(Owner):
         self.by_age = SortedList[Task](_entry_order) if is_sqs_queue(name) else None
         self.can_expire = self.by_age is not None  # whether the queue has one of these two indexes
         self._expiring = Deadlines() if expiring is None else expiring  # see ``State.expiring``
-
-        # Counts of the tasks.
-        self.size = 0  # in any state
-        self.size_bytes = self.stored_bytes = 0  # as ``value_bytes`` and ``stored_bytes``
-        self.usage = Usage()  # ``State.queue_for`` sets a shared one
         self.overhead = Overhead() if overhead is None else overhead
-        self.held = 0  # under a live lease
-        self.started_unheld = 0  # the started workflows that ``held`` does not count
-        self.blocked: set[str] = set()  # ``Timers`` keeps these three sets; see ``delayed_by``
-        self.retrying: set[str] = set()
-        self.suspended: set[str] = set()
-        self._awaiting_retry: set[str] = set()  # see ``set_retrying``
-        self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
-        self.claimed_once = 0  # a field of its own, because one claim is the common case
-        self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
+        self._init_counts()
 
         # Integer ids, for TaskQ's protocol.
         self.made_by_taskq = made_by_taskq  # then the default order is fifo
@@ -298,6 +285,20 @@ class Queue(Owner):
 
         self.empty_at_us = 0  # the rate's tokens up to this time are used; see ``rates``
         self.apply_settings(effective)
+
+    def _init_counts(self) -> None:
+        self.size = 0  # in any state
+        self.size_bytes = self.stored_bytes = 0  # as ``value_bytes`` and ``stored_bytes``
+        self.usage = Usage()  # ``State.queue_for`` sets a shared one
+        self.held = 0  # under a live lease
+        self.started_unheld = 0  # the started workflows that ``held`` does not count
+        self.blocked: set[str] = set()  # ``Timers`` keeps these three sets; see ``delayed_by``
+        self.retrying: set[str] = set()
+        self.suspended: set[str] = set()
+        self._awaiting_retry: set[str] = set()  # see ``set_retrying``
+        self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
+        self.claimed_once = 0  # a field of its own, because one claim is the common case
+        self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
 
     def use_groups(self) -> GroupedReady[Task]:
         """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
