@@ -17,7 +17,7 @@ def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None
     if query.group is not None:
         return [_stats(state, query.queue, query.group)]
     queue = state.queues.get(query.queue)
-    own = [] if queue is None else [""] if queue.groups is None else queue.groups.names()
+    own = [] if queue is None else queue.group_names()
     paused = [pause.group for pause in state.pauses.by_queue.get(query.queue, {}).values()]
     names = list(dict.fromkeys(own + [group for group in paused if group is not None]))
     top: list[tuple[int, str]] = []

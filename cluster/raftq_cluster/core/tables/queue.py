@@ -637,6 +637,12 @@ class Queue(Owner):
             len(self.suspended),
         )
 
+    def group_names(self) -> list[str]:
+        """Return the groups that have ready, held or retrying tasks."""
+        if self.groups is not None:
+            return self.groups.names()
+        return [""] if len(self.ready) or self.held or self._awaiting_retry else []
+
     def ready_in(self, group: str) -> int:
         """Return how many tasks of a group are ready."""
         return self.group_stats(group).ready if self.groups is None else self.groups.ready_in(group)
