@@ -306,6 +306,8 @@ async def test_sqs_action_enforces_its_permission_rule(tmp_path: Path, action: s
 # What a policy agent does not decide, because it names no queue, or needs admin.
 FILE_ALONE: Final = {
     "configure",
+    "pause_group",
+    "resume_group",
     "events",
     "task_events",
     "failures",

@@ -193,7 +193,8 @@ def test_option_takes_effect_or_raises(row, way, monkeypatch):
             case.run(jobs)
             assert has_effect(case)
         else:
-            with pytest.raises((TypeError, raftq.MisuseError), match=f"{name}="):
+            named = "rate" if name == "burst" else name  # which it needs
+            with pytest.raises((TypeError, raftq.MisuseError), match=f"{named}="):
                 case.run(jobs)
 
 
