@@ -423,7 +423,9 @@ class _Requeue(_Action):
                         task.id, workflow.requeue_refusal, needs_fork=not task.after_needs
                     )
         if is_done_queue(task.queue):
-            with_value = await self._read("tasks", wire.TasksRequest(id=[task.id]))
+            # With the queue, because another team can use the same id in another shard.
+            query = wire.TasksRequest(queue=task.queue, id=[task.id])
+            with_value = await self._read("tasks", query)
             # If it has changed meanwhile, the old version makes the modification fail.
             task = replace(task, value=next((it.value for it in with_value.tasks), UNSET))
             if gone := await self._missing_argument(task):

@@ -193,8 +193,8 @@ class Quotas:
         """For each tenant, the semaphore that limits its slow queries."""
         self.long_journals: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """For each tenant, the lock of the request that has a long journal in memory."""
-        self.journal_watches: dict[tuple[str, str], Any] = {}
-        """By tenant and task id, the reader that the senders to a workflow share (``workflows/signals``)."""
+        self.journal_watches: dict[tuple[str, str, str], Any] = {}
+        """By tenant, function and task id, the reader that the senders to a workflow share (``workflows/signals``)."""
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()

@@ -100,9 +100,18 @@ class Store:
         )
         self.index = client.status().index
 
-    async def ask(self, verb: str, document: wire.Document) -> Any:
-        self.index, reply = await self._call(self._service, verb, document)
+    async def ask(self, verb: str, document: wire.Document, queue: str = "") -> Any:
+        """Run a verb. With ``queue``, it sees only the tasks of that queue's function.
+
+        Give the queue of a task that is read again by its id, because another team can use that id in another shard.
+        """
+        service = self._within(queue) if queue else self._service
+        self.index, reply = await self._call(service, verb, document)
         return reply
+
+    def _within(self, queue: str) -> ServiceApi:
+        queues = queue, *queues_of(work_queue_of(queue))
+        return self.client.with_permissions(permissions.ALL & ~permissions.ADMIN, *queues)
 
     async def require(self, permission: int, function: str) -> None:
         if not await self.client.allows(permission, function):
@@ -130,9 +139,9 @@ class Store:
         task: wire.Task | None = await self._unless_missing("task", wire.TaskRequest(id=id_))
         return task
 
-    async def _unless_missing(self, verb: str, document: wire.Document) -> Any:
+    async def _unless_missing(self, verb: str, document: wire.Document, queue: str = "") -> Any:
         try:
-            return await self.ask(verb, document)
+            return await self.ask(verb, document, queue)
         except Refusal as refusal:
             if refusal.code != "task_not_found":
                 raise
@@ -145,31 +154,31 @@ class Store:
 
     async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
         """Modify only within a task's function. Since it was read, the task may have moved, or another have taken its id."""
-        function = work_queue_of(task.queue)
-        queues = task.queue, *queues_of(function)
-        writer = self.client.with_permissions(permissions.ALL & ~permissions.ADMIN, *queues)
-        self.index, _ = await self._call(writer, "modify", document)
+        await self.ask("modify", document, task.queue)
 
-    async def interpret(self, id_: str, function: Callable[[Logs], T], other_bytes: int = 0) -> T:
+    async def interpret(
+        self, task: wire.Task, function: Callable[[Logs], T], other_bytes: int = 0
+    ) -> T:
         """Return what a pure function makes of a workflow's logs, and of ``other_bytes`` of data.
 
         A tenant has one long journal in memory at a time.
         """
-        texts = await self._texts(id_, QUICK_BYTES)
+        texts = await self._texts(task, QUICK_BYTES)
         if texts.size_bytes <= QUICK_BYTES:
             return await compute(self.client, other_bytes, partial(function, texts.decoded()))
         del texts  # many requests may wait
         async with self.client.quotas.long_journals[self.client.tenant]:
-            whole = await self._texts(id_, MAX_READ_BYTES)
+            whole = await self._texts(task, MAX_READ_BYTES)
             return await compute(
                 self.client, whole.size_bytes + other_bytes, lambda: function(whole.decoded())
             )
 
-    async def _texts(self, id_: str, max_bytes: int) -> _Texts:
+    async def _texts(self, task: wire.Task, max_bytes: int) -> _Texts:
         """Read pages of a journal until they exceed ``max_bytes``. The inbox comes last, so no signal is in both."""
         texts, position = _Texts(), 0
+        read = partial(self._unless_missing, "logs", queue=task.queue)
         while texts.size_bytes <= max_bytes and len(texts.entries) <= MAX_READ_ENTRIES:
-            logs = await self._unless_missing("logs", LogsRequest(id=id_, journal=position))
+            logs = await read(LogsRequest(id=task.id, journal=position))
             if logs is None or (texts.entries and logs.journal.position != position):
                 break  # it was deleted, or has restarted
             texts.entries += [record.value for record in logs.journal.records]
@@ -177,7 +186,7 @@ class Store:
             position = logs.journal.position + len(logs.journal.records)
             if position == logs.journal.end:
                 if logs.inbox.start < logs.inbox.end:
-                    logs = await self._unless_missing("logs", LogsRequest(id=id_, inbox=0)) or logs
+                    logs = await read(LogsRequest(id=task.id, inbox=0)) or logs
                 texts.inbox = logs.inbox
                 texts.size_bytes += size_of(logs.inbox)
                 break
@@ -342,7 +351,7 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
         raise Refusal("invalid", refusal)
     now_ms = (await store.ask("time", wire.TimeRequest())).now
     origin = ForkOf(old.id, request.step, standing_of(old))
-    plan = await store.interpret(old.id, partial(plan_fork, old, origin, id_, now_ms))
+    plan = await store.interpret(old, partial(plan_fork, old, origin, id_, now_ms))
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
@@ -390,8 +399,8 @@ async def _complete(store: Store, id_: str) -> None:
         or successor_of(old) != id_
     ):
         raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
-    plan = await store.interpret(old.id, partial(plan_fork, old, origin, id_, task.created))
-    copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
+    plan = await store.interpret(old, partial(plan_fork, old, origin, id_, task.created))
+    copied = (await store.ask("logs", LogsRequest(id=id_), task.queue)).journal.end
     for modification in fork_parts(task, plan.journal, copied, store.client.limits):
         await store.write(task, modification)
 
@@ -426,7 +435,7 @@ async def _one(store: Store, request: api.WorkflowsRequest, fmt: Format) -> api.
         add_timeline(report, logs, now_ms)
         return for_format(report, fmt)
 
-    workflow = await store.interpret(task.id, report_of, len(task.value or b""))
+    workflow = await store.interpret(task, report_of, len(task.value or b""))
     await _add_open_children(store, workflow)
     return api.WorkflowsReply(workflows=[workflow])
 

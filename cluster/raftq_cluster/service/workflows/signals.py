@@ -10,23 +10,33 @@ thousand senders would overload the node (``scripts/e2e updates``).
 
 import asyncio
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, MsgspecError, Raw, json
 from msgspec.structs import replace
 
 from raftq.wire import workflows as api
-from raftq.wire.documents import Task, TaskRequest
+from raftq.wire.documents import Document, Task, TaskRequest
 from raftq.wire.formats import Format, value_from_json
 from raftq.wire.journal.entries import MAX_CARRIED_IDS, Signal, decode_entry, readable
 from raftq.wire.journal.forks import MAX_PREDECESSORS
 from raftq.wire.journal.signals import SignalLog, received, settle
+from raftq.wire.names import work_queue_of
 from raftq.wire.task_logs import LogPage, LogsReply, LogsRequest
+from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.request_header import UNLIMITED
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import compute
+from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.workflows.actions import MAX_READ_BYTES, Call, Store, size_of
+from raftq_cluster.service.workflows.actions import (
+    MAX_READ_BYTES,
+    Call,
+    Store,
+    render_signal,
+    signal_of,
+    size_of,
+)
 from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, successor_of
 
 _MIN_WAIT_S: Final = 0.01  # a shorter wait only looks at the journal once
@@ -56,19 +66,23 @@ async def send_and_wait(
     deadline_s = asyncio.get_running_loop().time() + document.wait_ms / 1_000
     signal_id = document.signal_id or document.idempotency_key or client.new_id()
     request = replace(document, signal_id=signal_id, wait_ms=0)
-    _index, posted = await call(client, "signal_workflow", request)
+    index, (outcome,) = await client.run([signal_of(client, request, "json")])
+    posted = render_signal(index, outcome, "json")
+    queue = checked(outcome, index, Modified).posted[0].queue
     token, value = client.tenant.removeprefix(UNLIMITED), Raw(json.encode(request.value))
     event = Signal(request.name, value, signal_id, token, has_token=bool(token))
     try:
         async with client.while_authorized():
-            index, delivery = await _wait(call, client, _Sender(event, posted), deadline_s)
+            index, delivery = await _wait(call, client, _Sender(event, posted), queue, deadline_s)
             for _ in range(MAX_PREDECESSORS):
                 if not delivery.successor:
                     break
                 elsewhere = replace(
                     posted, id=delivery.successor, accepted=False, reason=delivery.reason
                 )
-                index, delivery = await _wait(call, client, _Sender(event, elsewhere), deadline_s)
+                index, delivery = await _wait(
+                    call, client, _Sender(event, elsewhere), queue, deadline_s
+                )
             state, reason, reply, _, reply_meta = delivery
             if reply is not None:
                 posted.reply = await compute(
@@ -143,13 +157,14 @@ class _Sender:
 
 
 async def _wait(
-    call: Call, client: ServiceApi, sender: _Sender, deadline_s: float
+    call: Call, client: ServiceApi, sender: _Sender, queue: str, deadline_s: float
 ) -> tuple[int, _Delivery]:
     """Return a log index and what has become of a signal: as soon as that is final, or at a time of the event loop."""
-    store, quotas, key = Store(call, client), client.quotas, (client.tenant, sender.posted.id)
+    store, quotas, id_ = Store(call, client), client.quotas, sender.posted.id
+    key = client.tenant, work_queue_of(queue), id_
     if (refused := quotas.watches.acquire(client.tenant)) is not None:
         raise refusal_of(refused)
-    watch: _Watch = quotas.journal_watches.get(key) or _Watch(store, sender.posted.id)
+    watch: _Watch = quotas.journal_watches.get(key) or _Watch(store, queue, id_)
     quotas.journal_watches[key], watch.senders[sender] = watch, None
     watch.has_new_senders.set()
     try:
@@ -169,14 +184,23 @@ async def _wait(
 class _Watch:
     """Follows one journal. It keeps only the signals of its senders, so for new ones it reads from the start again."""
 
-    def __init__(self, store: Store, id_: str) -> None:
-        self.store, self._id = store, id_
+    def __init__(self, store: Store, queue: str, id_: str) -> None:
+        self.store, self._queue, self._id = store, queue, id_
         self.senders: dict[_Sender, None] = {}
         self.has_new_senders = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self.reader = self._loop.create_task(self._run())
         self._log = SignalLog()
         self._start = self._position = self._size_bytes = 0  # of the journal in ``_log``
+
+    async def _ask(self, verb: str, document: Document) -> Any:
+        """Read the workflow that has got the signals, and not another shard's task with its id."""
+        try:
+            return await self.store.ask(verb, document, self._queue)
+        except Refusal as refusal:
+            if refusal.code != "task_not_found":
+                raise
+        return await self.store.ask(verb, document)  # a dead-letter queue can have any name
 
     async def _run(self) -> None:
         while await self.has_new_senders.wait():
@@ -195,7 +219,7 @@ class _Watch:
         """Tell these senders the state after each change, until all have a final one or there are new senders."""
         while True:
             # The task comes first: if it has ended, the journal that is read afterwards is complete.
-            task = await self.store.ask("task", TaskRequest(id=self._id))
+            task = await self._ask("task", TaskRequest(id=self._id))
             inbox = await self._read_to_end(senders)
             can_requeue = task.state == "failed" and not requeue_refusal(task)
             for sender in senders:
@@ -208,7 +232,7 @@ class _Watch:
 
     async def _until_change(self, newest: _Sender) -> None:
         request = LogsRequest(id=self._id, journal=self._position, wait_ms=_POLL_MS)
-        poll = self._loop.create_task(self.store.ask("logs", request))
+        poll = self._loop.create_task(self._ask("logs", request))
         waits = [poll, self._loop.create_task(self.has_new_senders.wait())]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -224,7 +248,7 @@ class _Watch:
     async def _read_to_end(self, senders: list[_Sender]) -> LogPage:
         """Read the new entries, and return the bounds of the inbox."""
         while True:
-            logs: LogsReply = await self.store.ask(
+            logs: LogsReply = await self._ask(
                 "logs", LogsRequest(id=self._id, journal=self._position)
             )
             page = logs.journal
