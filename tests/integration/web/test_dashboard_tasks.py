@@ -162,3 +162,16 @@ def test_dashboard_handles_empty_errors_and_odd_queue_names(shop: Shop) -> None:
     shop.client.delete(lone, option, shop.client.task(task.id))
     page.context.close()
     assert shop.errors == []
+
+
+def test_queue_page_lists_largest_groups_and_what_holds_them_back(shop: Shop) -> None:
+    groups = ["acme"] * 3 + ["<b>globex"] * 2 + [""]
+    shop.client.put_many(Insert("/shop/classify", {}, group=group) for group in groups)
+    shop.client.pause_group("/shop/classify", "acme")
+    page = shop.open("queue.html?name=/shop/classify")
+    rows = page.get_by_label("Groups").locator("tbody tr")
+    expect(rows.locator(".id")).to_have_text(["acme", "<b>globex", "(none)"])
+    expect(rows.locator("td:nth-child(2)")).to_have_text(["3", "2", "1"])
+    expect(rows.first).to_contain_text("paused")
+    page.context.close()
+    assert shop.errors == []
