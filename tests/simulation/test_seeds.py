@@ -113,7 +113,7 @@ def test_feature_clients_catch_a_snapshot_without_used_rate_tokens(
     monkeypatch.setattr(RateLimits, "items", lambda _self: iter(()))
     clients = tuple(range(len(RECORDED_CLIENTS), len(RECORDED_CLIENTS) + 4))
     # A new field changes the generated requests, and with them the first seed that catches the bug.
-    runs = (simulate(Options(seed, 3, 15.0, clients=clients)) for seed in range(57, 150))
+    runs = (simulate(Options(seed, 3, 15.0, clients=clients)) for seed in range(80, 150))
     violation = next(violation for run in runs for violation in run.broken)
     assert any(text in violation for text in ("digest", "differs", "has another state"))
 

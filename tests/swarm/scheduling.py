@@ -264,7 +264,10 @@ class TenantDrawer:
         return op.Modify(op.MODIFY, (), "", inserts) if inserts else self._finish()
 
     def _claim(self) -> op.Claim:
-        return op.Claim(op.CLAIM, (), "w1", ("/a",), 30_000, self._pick((1, 1, 2, 3)), False)
+        limit = self._pick((1, 1, 2, 3))
+        return op.Claim(
+            op.CLAIM, (), "w1", ("/a",), 30_000, limit, False, batches_groups=limit == 3
+        )
 
     def _finish(self) -> op.Modify:
         """Delete or release a task, mostly a held one. A workflow starts with its release."""

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -113,8 +114,8 @@ async def check_ticks(cluster: ClusterProcess) -> None:
 def _jobs_name_their_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     job_of = ScheduleTask.job
 
-    def job_with_due(schedule: ScheduleTask, now_ms: int) -> Insert | None:
-        return job_of(replace(schedule, arguments={"due": schedule.due}), now_ms)
+    def job_with_due(schedule: ScheduleTask, *arguments: Any) -> Insert | None:
+        return job_of(replace(schedule, arguments={"due": schedule.due}), *arguments)
 
     monkeypatch.setattr(ScheduleTask, "job", job_with_due)
 
