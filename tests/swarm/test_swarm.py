@@ -406,7 +406,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         " or continues(state, new)",
         "",
         "a replacement stops a workflow",
-        137,
+        71,
     ),
     "a rerun ignores pending undos": (
         cancellation.continues,
@@ -427,14 +427,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "followed is None",
         "followed is None or not followed.is_held()",
         "a rerun starts too early",
-        71,
+        82,
     ),
     "a move brings its logs without permission": (
         move_permissions._of_move,
         "gets_logs or facts.has_logs(row.id)",
         "gets_logs",
         "without permission, logs arrive",
-        12,
+        165,
     ),
     "an awaited task succeeds in a done queue of no function without permission": (
         move_permissions._of_move,
@@ -448,14 +448,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "== dialect.TOUCH",
         "!= dialect.NACK",
         "without permission, a child gets an outcome",
-        420,
+        114,
     ),
     "a nack reschedules any task": (
         authorization.settle_refusal,
         "and is_delayed",
         "and False",
         "without permission, a task changes",
-        114,
+        641,
     ),
     "a write to a doc set needs no permission for its lease": (
         authorization.doc_lease_refusal,
