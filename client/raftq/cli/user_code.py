@@ -11,7 +11,6 @@ import click
 from click.core import ParameterSource
 
 from raftq.cli.invocation import Invocation
-from raftq.jobs.definition import app_state, spec_of
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -102,6 +101,8 @@ def client_for_apps(
 
 def _common_nodes(apps: "Sequence[App]", invocation: Invocation) -> "str | Client":
     """Return the nodes that all apps use. Apps with only external functions do not count: their jobs run elsewhere."""
+    from raftq.jobs.definition import spec_of
+
     path_by_nodes = {
         _nodes_of(app, invocation): app.path
         for app in apps
@@ -126,6 +127,7 @@ def _is_url_on_command_line() -> bool:
 def _nodes_of(app: "App", invocation: Invocation) -> "str | Client":
     """Return an app's own client, or else the URLs of its nodes as one string."""
     from raftq import Client
+    from raftq.jobs.definition import app_state
 
     nodes = app_state(app).nodes or invocation.resolved_url
     return nodes if isinstance(nodes, str | Client) else ",".join(nodes)

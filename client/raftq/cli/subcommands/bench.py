@@ -12,7 +12,6 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options, output_option
 from raftq.cli.option_types import DURATION
-from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import AsyncClient
@@ -71,6 +70,8 @@ def command(invocation: Invocation, in_flight: int, length_s: float, size: int, 
 
     The tasks go through --queue, which must be empty. An interrupted run can leave tasks in it.
     """
+    from raftq.client.sync_client import bridge_of
+
     printer = invocation.printer
     with invocation.client(long_running=True) as client:
         result = bridge_of(client).run(

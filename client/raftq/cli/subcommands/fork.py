@@ -13,7 +13,6 @@ from raftq.cli.invocation import (
     error_filter_options,
     yes_option,
 )
-from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -70,6 +69,7 @@ def command(
 
 def _repeated(client: "Client", id_: str, step: int | None) -> str:
     from raftq.cli.workflow_details import repeated_steps
+    from raftq.client.sync_client import bridge_of
     from raftq.wire.journal.forks import Standing, later_signals, lost_answers, rows_of
     from raftq.wire.journal.signals import may_be_awaited
     from raftq.wire.printable import printable

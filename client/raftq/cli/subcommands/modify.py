@@ -13,8 +13,6 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
-from raftq.client.async_client import send_modification
-from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import Client, Modified
@@ -42,6 +40,9 @@ def command(invocation: Invocation, file: BinaryIO) -> None:
     FILE contains the body of POST /v1/modify. If a change is not possible, the command lists
     the reasons, and the exit code is 3.
     """
+    from raftq.client.async_client import send_modification
+    from raftq.client.sync_client import bridge_of
+
     request = _read_request(file)
     # The options override the document. Either can ask for a dry run.
     request.claimant = invocation.claimant or request.claimant or default_claimant()

@@ -18,7 +18,6 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.job_search import find_jobs
-from raftq.client.sync_client import bridge_of
 
 if TYPE_CHECKING:
     from raftq import Change, Task
@@ -202,6 +201,8 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
 @click.pass_obj
 def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Mark a job as finished, even if its function has not run yet or is still running."""
+    from raftq.client.sync_client import bridge_of
+
     del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
     from raftq.errors import NotFound
     from raftq.jobs.held_jobs import change_held
