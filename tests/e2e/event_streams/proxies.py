@@ -29,7 +29,7 @@ http {{
     upstream raftq {{ {nodes} }}
     server {{
         listen 127.0.0.1:{port};
-        location / {{ proxy_pass http://raftq; }}
+        location / {{ proxy_pass http://raftq; proxy_set_header Host $http_host; }}
     }}
 }}
 """

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
-from typing import Any
 
 import pytest
 from msgspec.structs import replace

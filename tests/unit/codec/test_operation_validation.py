@@ -1,5 +1,7 @@
 """What another node forwards is refused, or the machine can apply it."""
 
+from typing import Any, NamedTuple
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -7,7 +9,7 @@ from tests.support.samples import bounded
 from tests.support.state_machine.doc_table import claim_docs, doc, held, transact
 from tests.support.state_machine.task_table import NO_ROOM, restricted
 
-from raftq_cluster.codec.checks import check_segment
+from raftq_cluster.codec.checks import check_segment, type_of
 from raftq_cluster.codec.entries import decode_segment, encode_segment, split_entry
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import dialect_operations as dialect
@@ -148,3 +150,13 @@ def test_check_segment_accepts_only_what_machine_can_apply(operations):
 def test_split_entry_rejects_invalid_bytes(data):
     with pytest.raises(CodecError):
         split_entry(data)
+
+
+def test_type_of_union_of_untagged_tuples_accepts_any_array() -> None:
+    class Point(NamedTuple):
+        x: int
+
+    class Name(NamedTuple):
+        text: str
+
+    assert type_of(Point | Name) == tuple[Any, ...]

@@ -3,14 +3,16 @@
 from typing import Any
 
 import pytest
-from tests.support.state_machine.task_table import TaskTable, modify, target
+from tests.support.state_machine.doc_table import claim_docs, doc, held, transact
+from tests.support.state_machine.task_table import TaskTable, modify, settle, target
 
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.errors import CodecError
+from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
-from raftq_cluster.core.outcomes import FailedPart, LostTask, Modified, Refused, Renewed
+from raftq_cluster.core.outcomes import FailedPart, LostTask, Modified, Refused, Renewed, Settled
 
 ALL_OF_MINE = (("/mine*", permissions.ALL),)
 LOOKING_AT_OTHERS = (*ALL_OF_MINE, ("/others*", permissions.READ))
@@ -228,3 +230,29 @@ def test_restricted_move_needs_change_where_workers_would_trust_the_task(
     refusal = Refused("forbidden", f"this needs the permission change on queue {destination}")
     assert (outcome == refusal) is needs_change
     assert table.task("t").queue == ("/mine/a" if needs_change else destination)
+
+
+@pytest.mark.parametrize("action", [dialect.ACK, dialect.TOUCH, dialect.NACK])
+def test_restricted_settle_of_held_task_needs_no_change(action: str) -> None:
+    table = TaskTable()
+    table.enq("/q")
+    task = table.deq("/q")
+    grants = (("/q", permissions.CLAIM | permissions.DELETE),)
+    assert isinstance(table.do(guarded(grants, settle(action, "/q", task.serial))), Settled)
+
+
+def test_restricted_nack_of_delayed_task_needs_change() -> None:
+    table = TaskTable()
+    table.enq("/q")
+    delayed = table.settle(dialect.NACK, "/q", table.deq("/q").serial, 60_000)
+    nack = settle(dialect.NACK, "/q", delayed.serial)
+    assert table.do(guarded((("/q", permissions.CLAIM),), nack)).code == "forbidden"
+    assert isinstance(table.do(guarded((("/q", permissions.ALL),), nack)), Settled)
+
+
+def test_restricted_write_of_held_doc_set_needs_claim() -> None:
+    table = TaskTable()
+    table.do(claim_docs(held("k")))
+    write = transact(doc_inserts=[doc("a")], claimant="w1")
+    assert table.do(guarded((("*", permissions.INSERT),), write)).code == "forbidden"
+    assert isinstance(table.do(guarded((("*", permissions.ALL),), write)), Modified)

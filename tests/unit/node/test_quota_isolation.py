@@ -238,7 +238,15 @@ CLIENTS: Final[dict[str, tuple[Greedy, ...]]] = {
     "max_stored_bytes": (store_values,),
 }
 # The limits that this node cannot reach, or that its honest client does not use.
-TESTED_IN_STORAGE_QUOTAS: Final = {"min_disk_free_bytes", "max_settings", "max_tasks"}
+TESTED_ELSEWHERE: Final = {
+    *(
+        "min_disk_free_bytes",
+        "max_database_bytes",
+        "max_settings",
+        "max_tasks",
+    ),  # test_storage_quotas
+    "max_paused_groups",  # test_pauses_and_snoozes_have_share_for_each_prefix
+}
 # Each tenant or workflow has its own. The senders in ``journal_watches`` count as ``watches``.
 NOT_SHARED: Final = {"journal_watches", "long_journals", "max_unread_bytes"}
 GREEDY_CLIENTS: Final = list(dict.fromkeys(take for each in CLIENTS.values() for take in each))
@@ -249,7 +257,7 @@ async def test_every_shared_limit_has_greedy_client() -> None:
     limits = {*re.findall(r'store_full\(\s*"(\w+)"', source), *vars(Quotas(LIMITS))}
     in_quotas = {getattr(quota, "name", "") for quota in vars(Quotas(LIMITS)).values()}
     limits |= set(re.findall(r'\bQuota\(\s*"(\w+)"', source)) - in_quotas
-    assert limits == {*CLIENTS, *TESTED_IN_STORAGE_QUOTAS, *NOT_SHARED}, (
+    assert limits == {*CLIENTS, *TESTED_ELSEWHERE, *NOT_SHARED}, (
         "give the new limit a quota and a client"
     )
 
