@@ -15,6 +15,7 @@ EXCLUDED: Final = (
     "tests/unit/raft_transport/test_transport_network.py",
     "tests/unit/raft_transport/test_transport_shards.py",
     "tests/conformance/celery/",
+    "tests/conformance/client/test_documentation_examples.py",
     "tests/conformance/entroq/test_entroq_over_grpc.py",
     "tests/conformance/http/test_http_fuzz.py",
     "tests/conformance/http/test_http_openapi.py",
