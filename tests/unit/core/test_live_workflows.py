@@ -136,6 +136,13 @@ def test_cancel_returns_workflow_to_a_prefix_that_is_over_its_cap(table):
     assert table.accepted(cancel, header=header).changed[0].queue == QUEUE
 
 
+def test_signal_beside_cancel_is_charged_to_the_prefix_that_the_workflow_returns_to(table):
+    header = op.RequestHeader(ceilings=Ceilings(caps=[PrefixCap("app", None, 0)]))
+    row = dead_lettered(table, "/other/failures")
+    parts = changing(row, cancel="why"), op.Post(row.id, name="go", value=b"1")
+    assert table.send(*parts, header=header).code == "store_full"
+
+
 def test_cancel_refuses_to_return_workflow_to_a_prefix_that_has_moved(table):
     row = dead_lettered(table, "/other/failures")
     table.do(op.MovePrefix(op.MOVE_PREFIX, "fence", "app", 1))
