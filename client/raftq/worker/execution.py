@@ -154,7 +154,8 @@ class TaskRun:
     def is_active(self) -> bool:
         """Return whether the run is worth waiting for: it is not finalized, and its handler is not blocked."""
         if self.phase == "working" and self.lease.end_reason is None:
-            return not self._is_stuck
+            steps = self.lease.channel.steps
+            return not (self._is_stuck or (steps and steps.is_blocked()))
         return self.phase != "finalized"
 
     def begin(self) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import Lock
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from msgspec import UNSET
 
@@ -28,6 +28,16 @@ from raftq.worker.threads import DaemonThreads
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 _USES_CONTEXT_CALL: Final = "uses_context_call"
+
+
+class RunningSteps(Protocol):
+    """The steps that a workflow's handler is running."""
+
+    def is_blocked(self) -> bool:
+        """Return whether all of them still run long after their interruption."""
+
+    def abandon(self) -> None:
+        """Record the blocked steps as failed. Only for a worker that is about to exit: a retry can then begin."""
 
 
 class HandlerChannel:
@@ -51,6 +61,7 @@ class HandlerChannel:
         "latest_value",
         "new_stream",
         "on_id_conflict",
+        "steps",
         "streams",
         "was_stop_seen",
     )
@@ -74,6 +85,7 @@ class HandlerChannel:
         """
         self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
         self.streams: list[StreamWriter] = []  # see ``stream_writer``
+        self.steps: RunningSteps | None = None
         self.has_progressed = False  # whether this run of a job has set its progress
 
         # For the write loop in :mod:`raftq.worker.leases`.

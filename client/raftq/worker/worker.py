@@ -501,6 +501,11 @@ class Worker:
         for run in self._slots.runs:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
+        running_steps = [run.lease.channel.steps for run in self._slots.runs]
+        if blocked := [steps for steps in running_steps if steps and steps.is_blocked()]:
+            for steps in blocked:
+                steps.abandon()
+            await self._wait_for_runs(services.clock.sleep(GRACE_S), self._drain_over.wait())
         unfinished = list(self._control.active_runs)
         for run in unfinished:
             if run.phase == "finalized":

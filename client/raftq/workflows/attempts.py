@@ -142,7 +142,7 @@ class Attempt:
     """Starts at once, and calls ``on_end`` with its outcome when the function has ended or is abandoned.
 
     Its output is stored before that.
-    A function that ignores its interruption is abandoned after ``STUCK_S``, and reported to the worker as blocked.
+    A function that still runs ``STUCK_S`` after its interruption is reported to the worker as blocked.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Attempt:
         self._call: InterruptibleCall | None = None  # while a thread runs the function
         self._threads = AttemptThreads()
         self._state: _StepState | None = None
-        self._is_stopped = self.is_workflow_cancelled = False
+        self._is_stopped = self.is_workflow_cancelled = self.is_blocked = False
         self._interruption: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
         self._loop = environment.services.threads.loop
@@ -181,24 +181,28 @@ class Attempt:
         self._is_stopped = True
         self._interrupt(FunctionStopped("the step was cancelled"))
 
+    def abandon(self) -> None:
+        """End with the reason of the interruption, although the function is still blocked."""
+        assert self._interruption is not None
+        self._end(self._event_for(self._interruption))
+
     def _interrupt(self, reason: BaseException) -> None:
         if self._interruption is not None or self.work.done():
             return
         self._interruption, self._threads.is_interrupted = reason, True
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(STUCK_S, self._abandon, reason)
+        self._timer = self._loop.call_later(STUCK_S, self._report_blocked)
         if self._call is None:
             self.work.cancel()
         else:
             self._call.interrupt(reason)
 
-    def _abandon(self, reason: BaseException) -> None:
-        task_id = self._environment.context.task.id
-        self._environment.services.on_blocked(
-            f"the step {self._command.row.name} of task {task_id}"
-        )
-        self._end(self._event_for(reason))
+    def _report_blocked(self) -> None:
+        services, task = self._environment.services, self._environment.context.task
+        self.is_blocked = True
+        services.on_blocked(f"the step {self._command.row.name} of task {task.id}")
+        services.notify()
 
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
         is_unstarted = work.cancelled()  # because ``_run`` catches everything

@@ -127,6 +127,15 @@ class Runner:
         self._poll_at_s = 0.0
         self._wakeup.set()
 
+    def is_blocked(self) -> bool:
+        """Return whether steps are running, and all of them are blocked."""
+        return bool(self._attempts) and all(it.is_blocked for it in self._attempts.values())
+
+    def abandon(self) -> None:
+        """End the blocked steps without waiting for their functions."""
+        for attempt in list(self._attempts.values()):
+            attempt.abandon()
+
     def _poll_faster(self, _task: Task) -> None:
         self._poll_s = POLL_S / 2
         self._poll_at_s -= self._poll_s
@@ -669,6 +678,7 @@ class Runner:
             step = self._journal.step_in_stream(command.first_number)
             writer = channel_of(self._context).stream_writer()
             writer.watch, output = self._poll_faster, writer.output(step)
+            channel_of(self._context).steps = self
             self._attempts[number] = Attempt(
                 self._environment, command, output, partial(self._end_attempt, output)
             )
@@ -689,6 +699,10 @@ class Runner:
     def _end_attempt(self, output: Output, event: Any) -> None:
         """If the store is full or the task is lost, the step stays open, as when its entry is refused."""
         self._end_command(event)
+        if not self._attempts:
+            channel_of(self._context).steps = None
+        elif self.is_blocked():
+            self._services.notify()
         if isinstance(output.error, Snooze):
             self._events.pop()
             self._interruption = output.error

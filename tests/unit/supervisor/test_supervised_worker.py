@@ -147,26 +147,39 @@ async def test_worker_exits_when_function_of_lost_task_is_blocked(client, clock,
 
 @pytest.mark.parametrize("has_supervisor", [False, True])
 @pytest.mark.asyncio
-async def test_blocked_step_is_reported_and_its_process_replaced(
+async def test_blocked_step_fails_only_when_its_worker_is_about_to_exit(
     app: App, client, pipe, hang, has_supervisor, monkeypatch, caplog
 ):
+    """Any earlier, its retry or a compensation would run beside it."""
     monkeypatch.setattr("raftq.workflows.attempts.STUCK_S", 0.0)
     monkeypatch.setattr("raftq.worker.interrupts.InterruptibleCall.interrupt", lambda *_: None)
+    held = Held()
+
+    @app.job
+    async def healthy() -> None:
+        await held(None)
 
     @app.workflow
     async def order(flow) -> None:
+        await flow.step(until, lambda: held.started)
         await flow.options(attempts=1, timeout="1ms").step(hang)
 
+    await healthy.aenqueue()
     handle = await order.aenqueue()
-    worker = app.worker(client=client)
+    worker = app.worker(client=client, concurrency=2)
     if has_supervisor:
         SupervisedWorker(pipe[1]).watch(worker)
-    async with serving(worker):
-        await until(lambda: worker.stats.moved)
-        assert (worker.state != "running") == has_supervisor
-    assert f"hang of task {handle.id} is blocked" in caplog.text
+    async with serving(worker) as running:
+        await until(lambda: f"hang of task {handle.id} is blocked" in caplog.text)
+        for _ in range(5):  # a failure would be stored by now
+            assert (await handle.astatus()).state == "running"
+        if not has_supervisor:
+            worker.stop()
+        held.go_on.set()
+        await running
     assert ("--processes 1" in caplog.text) != has_supervisor
     assert "TimeoutError" in (await handle.astatus()).error
+    assert (worker.stats.done, held.cancelled) == (1, [])
 
 
 @pytest.mark.asyncio

@@ -8,7 +8,6 @@ import pydantic
 import pytest
 
 import raftq
-from raftq.workflows import attempts
 
 
 class DeclinedError(Exception):
@@ -99,24 +98,6 @@ def test_step_timeout_reaches_the_body(app, jobs, log, stuck, is_job):
     jobs.advance("1m")
     assert log == ["undo"]
     assert ["timed out" in retry.error for retry in handle.read().steps[0].retries] == [True]
-
-
-def test_step_that_ignores_its_timeout_is_abandoned(app, jobs, monkeypatch):
-    monkeypatch.setattr(attempts, "STUCK_S", 0.01)
-
-    async def stubborn() -> None:
-        try:
-            await hang()
-        finally:
-            await hang()
-
-    @app.workflow
-    async def order(flow) -> None:
-        await flow.options(attempts=1, timeout=0.01).step(stubborn)
-
-    handle = order.enqueue()
-    jobs.advance()
-    assert handle.status().error.startswith("stubborn: TimeoutError")
 
 
 def test_step_that_kills_its_workers_fails_in_the_body(app, jobs, log):
