@@ -20,6 +20,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from itertools import count
 from typing import Any, Final, Literal, TypeVar
@@ -308,7 +309,8 @@ class Calls:
     ) -> None:
         """End a waiting claim whose caller was cancelled, and release any tasks that it has claimed anyway."""
         try:
-            await self._forget([idempotency_key])
+            with suppress(RaftqError):  # then the claim ends by itself
+                await self._forget([idempotency_key])
             if tasks := (await claiming).reply.tasks:
                 await self._release_tasks(tasks)
         except (RaftqError, RuntimeError):  # RuntimeError: the program is exiting

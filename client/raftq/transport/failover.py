@@ -96,12 +96,13 @@ class Failover:
         if self._clusters is not None and began_at >= self._clusters.search_at:
             await self._begin_move(self._clusters)
         claim_key = document.idempotency_key if isinstance(document, ClaimRequest) else ""
+        # A ``forget`` that ends a claim goes only to the claim's node. If that is isolated, it needs the key later, to
+        # release a task that the leader has handed to the claim.
+        pinned = self._claims.get(document.keys[0]) if isinstance(document, ForgetRequest) else None
         while True:
-            position = self._current
+            position = self._current if pinned is None else pinned
             if claim_key:
                 self._claims[claim_key] = position
-            elif failures is None and isinstance(document, ForgetRequest):
-                position = self._claims.get(document.keys[0], position)
             try:
                 # Learn the cluster of a new connection. For a retry, ``check`` also raises if that is another cluster.
                 if self._clusters is not None and (
@@ -114,6 +115,8 @@ class Failover:
                 )
                 reply = _decode_reply(answer, reply_type)
             except RaftqError as error:
+                if pinned is not None:
+                    raise
                 last_error = error
             else:
                 # The text protocol has the log index in the reply document, not in a header.

@@ -237,3 +237,26 @@ async def test_failover_moves_only_to_leader_and_ends_claim_where_it_waits(
         assert (channels[1].cluster_id is not None) == moves  # whether it is still connected
         waiting.cancel()
         await client.close()
+
+
+@pytest.mark.asyncio
+async def test_failover_ends_claim_only_at_its_own_node():
+    """Elsewhere, ``forget`` would delete the key with which the isolated node later releases a handed-over task."""
+    isolated, other = NodeOf("a", NO_LEADER), NodeOf("a", b"{}")
+    client = failover(isolated, other, backoff=AT_ONCE)
+    send, is_waiting = isolated.send, asyncio.Event()
+
+    async def hold_claim(verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
+        if verb == "claim":
+            is_waiting.set()
+            await asyncio.Future()
+        return await send(verb, body, timeout_s)
+
+    isolated.send = hold_claim
+    claim = ClaimRequest(queues=["q"], idempotency_key="c")
+    waiting = asyncio.create_task(client.call("claim", claim, object, timeout_s=30))
+    await is_waiting.wait()
+    with pytest.raises(raftq.Unavailable):
+        await client.call("forget", ForgetRequest(keys=["c"]), object, timeout_s=30)
+    assert "forget" not in other.verbs
+    waiting.cancel()
