@@ -74,6 +74,19 @@ async def test_sign_in_exchanges_code_for_refreshable_token_valid_on_all_nodes(
     )  # fmt: skip
 
 
+async def test_sign_in_succeeds_during_flood_without_token(tmp_path: Path) -> None:
+    provider = SignOn()
+    async with serving(tokens=await store_of(provider, tmp_path)) as node:
+        flood = [(await asyncio.open_connection(*node.server.address))[1] for _ in range(50)]
+        for writer in flood:
+            writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n" * 2_000)
+        async with node.peer() as peer:
+            answer = await ask(peer, **code_of(provider))
+        for writer in flood:
+            writer.transport.abort()
+    assert answer.document()["name"] == "ada@example.org"
+
+
 async def test_sign_in_queue_is_bounded_for_each_address() -> None:
     release = threading.Event()
 
