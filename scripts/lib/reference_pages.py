@@ -13,7 +13,7 @@ from typing import Any, Final, get_type_hints
 import click
 
 import python_reference
-from raftq.cli.commands import BranchingSubcommand, LazyGroup, Subcommand, load
+from raftq.cli.commands import BranchingSubcommand, Entry, LazyGroup, Subcommand, load
 from raftq.cli.main import root
 from raftq.wire.codes import CODES
 from raftq.wire.events import MEANINGS
@@ -235,8 +235,7 @@ def _default(option: Option) -> str:
 def _commands(group: LazyGroup) -> Iterator[str]:
     common = _COMMON.union(param.name for param in group.params)
     yield from ("## Options of most commands", "")
-    put = group.get_command(click.Context(group), "put")
-    assert put is not None
+    put = load(Entry("put", ""))
     yield from _options([*group.params, *(p for p in put.params if p.name in _COMMON)])
     for title, section in group.sections.items():
         yield from (f"## {title}", "")

@@ -92,7 +92,9 @@ class LiveLimitChecker:
                 fields = OptionalFields(*new.shared.optional)
                 earlier = set(machine.task_keys.still_running(fields.key_queue, fields.key))
                 require(
-                    earlier <= set(new.shared.after or ()), "a rerun starts too early", new.row()
+                    earlier <= set(new.shared.after or ()),
+                    "a replacement starts too early",
+                    new.row(),
                 )
 
     def _check_end_by_change(self, task: Task, change: op.Change) -> None:

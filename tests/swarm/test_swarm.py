@@ -408,25 +408,25 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "a replacement stops a workflow",
         71,
     ),
-    "a rerun ignores pending undos": (
+    "a replacement ignores pending undos": (
         cancellation.continues,
         "may_owe_undos(state, row)",
         "False",
         "a replacement stops a workflow",
         742,
     ),
-    "a rerun deletes a failed workflow": (
+    "a replacement deletes a failed workflow": (
         task_keys.retire,
         "old.id in state.logs",
         "False",
         "a replacement destroys a journal",
         676,
     ),
-    "a rerun waits only for a held workflow": (
+    "a replacement waits only for a held workflow": (
         task_keys._running_before,
         "followed is None",
         "followed is None or not followed.is_held()",
-        "a rerun starts too early",
+        "a replacement starts too early",
         82,
     ),
     "a move brings its logs without permission": (

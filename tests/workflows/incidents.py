@@ -1,4 +1,4 @@
-"""Several random workflows under a concurrency limit, with reruns, deletions, a full store, and restores from a backup.
+"""Several random workflows under a concurrency limit, with replacements, deletions, a full store, and restores from a backup.
 
 The workers keep running throughout. :mod:`tests.workflows.ledger` checks the effects. Each seed has only some kinds of
 incidents, because many kinds together hide each other.
@@ -25,7 +25,7 @@ from tests.workflows.simulation import FAULTS, MAX_S, QUEUE, Fault, Run
 
 WORKFLOWS: Final = 4
 ACTIONS: Final = 14
-INCIDENTS: Final = ("limit", "reruns", "deletions", "full store", "restores")
+INCIDENTS: Final = ("limit", "replacements", "deletions", "full store", "restores")
 DONE_QUEUE: Final = f"{QUEUE}/done/gc=0"
 _LABELS_EACH: Final = 10_000  # workflow n has the labels from n times this on
 _EXPIRY_S: Final = 30  # of the leases in a backup
@@ -148,7 +148,7 @@ class DisturbedRun(Run):
         number = len(known.ids)
         if number == WORKFLOWS:
             return
-        key = random.choice("aaab") if "reruns" in self._incidents else ""
+        key = random.choice("aaab") if "replacements" in self._incidents else ""
         _, insert = prepare(self.world.workflow, (self.program.root.parts[number].label,), {})
         id_ = f"order-{number}-{self.counts['restores']}"
         insert = replace(
@@ -157,7 +157,7 @@ class DisturbedRun(Run):
         with suppress(raftq.Overloaded):
             (task,) = (await self.client.modify(inserts=[insert])).inserted
             known.ids[number], known.keys[id_] = id_, key
-            self.counts["reruns behind a running workflow"] += bool(task.after)
+            self.counts["replacements behind a running workflow"] += bool(task.after)
 
     async def _signal(self) -> None:
         id_ = self._any_id()
@@ -279,7 +279,7 @@ class DisturbedRun(Run):
 
 
 def check_incidents(seed: int) -> Counter[str]:
-    """No incident repeats an effect, skips an undo, exceeds a limit, loses a rerun, or leaves anything in the store.
+    """No incident repeats an effect, skips an undo, exceeds a limit, loses a replacement, or leaves anything in the store.
 
     The odd seeds also have a fault at a random write.
     """

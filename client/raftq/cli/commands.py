@@ -22,6 +22,7 @@ class Entry(NamedTuple):
         str  # MODULE:FUNCTION in the package ``subcommands``; MODULE alone means MODULE:command
     )
     summary: str  # its line in the help
+    is_hidden: bool = False  # only the manual lists it
 
 
 SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
@@ -41,24 +42,16 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
     "Control and repair": {
         "send": Entry("send", "Send a signal to a workflow"),
         "cancel": Entry("cancel", "Cancel jobs, workflows and tasks, even while they run"),
-        "requeue": Entry("requeue", "Retry failed tasks"),
-        "fork": Entry("fork", "Run a workflow again from one of its steps"),
+        "requeue": Entry("requeue", "Put failed jobs back into their queues"),
+        "rerun": Entry("rerun", "Enqueue a new job like one that has ended"),
+        "fork": Entry("fork", "Continue a copy of a workflow from one of its steps"),
     },
-    "Tasks and queues": {
-        "put": Entry("put", "Insert a task"),
-        "claim": Entry("claim", "Claim tasks"),
-        "renew": Entry("renew", "Extend the lease of claimed tasks"),
-        "done": Entry("done", "Delete completed tasks"),
-        "fail": Entry("fail", "Move tasks to the dead-letter queue, or retry them later"),
-        "release": Entry("release", "Make claimed tasks ready again"),
-        "modify": Entry("modify", "Apply several changes atomically"),
+    "Queues and tasks": {
+        "queues": Entry("queues", "List, pause and configure queues"),
         "move": Entry("move", "Move the tasks of a queue to another one"),
         "rm": Entry("rm", "Delete tasks by id, or all tasks of a queue"),
-        "peek": Entry("peek", "Show some tasks of a queue, without claiming them"),
-        "tasks": Entry("tasks", "List tasks"),
-        "queues": Entry("queues", "List, pause and configure queues"),
+        "task": Entry("task", "Insert, claim and change tasks, for your own consumers"),
         "doc": Entry("doc", "List and change docs (stored values)"),
-        "perfectqueue": Entry("perfectqueue", "Run the commands of PerfectQueue"),
     },
     "Operate": {
         "cluster": Entry("cluster", "Show and change the nodes"),
@@ -67,6 +60,7 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
         "pg": Entry("pg", "Create, upgrade and inspect the tables in PostgreSQL"),
         "export": Entry("export", "Write a backup"),
         "import": Entry("import_", "Load a backup into an empty store"),
+        "perfectqueue": Entry("perfectqueue", "Run the commands of PerfectQueue", is_hidden=True),
         "bench": Entry("bench", "Measure throughput and latency"),
     },
     "This command": {
@@ -80,10 +74,14 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
 _SYNONYMS: Final = {
     name: subcommand
     for subcommand, names in {
-        "put": "add create enqueue insert publish push submit",
-        "claim": "dequeue fetch pop pull receive reserve",
-        "done": "ack complete finish",
-        "fail": "bury nack reject",
+        "task put": "add create enqueue insert publish push put submit",
+        "task claim": "claim dequeue fetch pop pull receive reserve",
+        "task done": "ack complete done finish",
+        "task fail": "bury fail nack reject",
+        "task list": "peek tasks",
+        "task modify": "modify",
+        "task release": "release",
+        "task renew": "heartbeat renew touch",
         "requeue": "kick redrive replay retry",
         "move": "forward mv rename shovel transfer",
         "get": "inspect show",
@@ -259,8 +257,9 @@ class LazyGroup(click.Group):
                 raise click.UsageError(f"The command {name} {NOT_ON_WINDOWS}.", ctx)
         if name in self.entries or name.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
-        wanted = _SYNONYMS[name] if _SYNONYMS.get(name) in self.entries else name
-        matches = get_close_matches(wanted, self.entries, n=1)
+        synonym = _SYNONYMS.get(name, "").removeprefix(f"{self.name} ")
+        is_known = synonym.partition(" ")[0] in self.entries
+        matches = [synonym] if is_known else get_close_matches(name, self.entries, n=1)
         hint = f" Did you mean {matches[0]}?" if matches else ""
         raise click.UsageError(f"There is no command {name}.{hint}", ctx)
 
@@ -274,4 +273,6 @@ class LazyGroup(click.Group):
         del ctx
         for title, section in self.sections.items():
             with formatter.section(title):
-                formatter.write_dl([(name, entry.summary) for name, entry in section.items()])
+                formatter.write_dl(
+                    [(name, it.summary) for name, it in section.items() if not it.is_hidden]
+                )

@@ -67,7 +67,7 @@ _ADVICE: Final[dict[str, Advice]] = {
     "import_refused": Advice(CONFLICT, "see docs/backup.md"),
     "events_gone": Advice(NOTHING, "follow the events from now on: leave --since out"),
     "dependency": Advice(CONFLICT, "look at the task: raftq get ID"),
-    # A retry of a `raftq fail` that was applied gets this too: it reads the task's new version, so it is another
+    # A retry of a `raftq task fail` that was applied gets this too: it reads the task's new version, so it is another
     # request.
     "idempotency_key_reused": Advice(
         CONFLICT,

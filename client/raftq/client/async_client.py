@@ -846,27 +846,43 @@ class AsyncClient:
         )
         return (await self._calls.reply("fork_workflow", request, ForkWorkflowReply)).id
 
-    async def run_again(
+    async def rerun(
         self,
         id: str,  # noqa: A002 - the field's name
         *,
         dry_run: bool = False,
         idempotency_key: str = "",
     ) -> str:
-        """Enqueue a new job like a kept one or one in the history, or run a schedule now. Return the new job's id.
+        """Enqueue a new job like a kept one or one in the history. Return the new job's id.
 
         The job gets the arguments, group, priority and headers of the old one, and its key if that is still kept. A
         workflow starts at its first step. A dry run returns "".
 
         Raises:
-            InvalidRequest: the arguments include other jobs, or were truncated in the history; or the schedule has no
-                overlap, and its last job is unfinished.
+            InvalidRequest: the arguments include other jobs, or were truncated in the history.
             NotFound: there is no such task or record.
         """
-        request = job_api.RunAgainRequest(id=id, claimant=self.claimant, dry_run=dry_run)
-        return (
-            await self._calls.change("run_again", request, job_api.RunAgainReply, idempotency_key)
-        ).id
+        request = job_api.RerunRequest(id=id, claimant=self.claimant, dry_run=dry_run)
+        return (await self._calls.change("rerun", request, job_api.NewJobReply, idempotency_key)).id
+
+    async def trigger_schedule(
+        self,
+        id: str,  # noqa: A002 - the field's name
+        *,
+        dry_run: bool = False,
+        idempotency_key: str = "",
+    ) -> str:
+        """Enqueue the job of a schedule now, even if it is paused. Return the job's id, or "" after a dry run.
+
+        Raises:
+            InvalidRequest: the schedule has no overlap, and its last job is unfinished.
+            NotFound: there is no such schedule.
+        """
+        request = job_api.TriggerScheduleRequest(id=id, claimant=self.claimant, dry_run=dry_run)
+        reply = await self._calls.change(
+            "trigger_schedule", request, job_api.NewJobReply, idempotency_key
+        )
+        return reply.id
 
     async def reason(self, id: str) -> Reason:  # noqa: A002 - the field's name
         """Return the reason why no worker is running a task.
@@ -1164,7 +1180,7 @@ class AsyncClient:
         """Run failed tasks again in the queues in which they failed, and return how many there were.
 
         The tasks are ready immediately, with no failures counted. This also works for a task that is waiting for a retry,
-        and by id for a job that has finished or was cancelled. Claimed tasks stay where they are.
+        and by id for a job that is scheduled, has finished or was cancelled. Claimed tasks stay where they are.
 
         Pass up to 1,000 ids, or ``queue``, ``group``, ``err`` and ``error`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
         instead. Each task is requeued on its own. With a filter, the count lacks up to 250 requeued tasks for each

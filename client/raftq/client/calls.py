@@ -40,7 +40,7 @@ from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.durations import duration_ms
 from raftq.wire.events import EventsRequest
 from raftq.wire.groups import ResumeGroupRequest
-from raftq.wire.jobs import ActionRequest, RunAgainRequest
+from raftq.wire.jobs import ActionRequest, NewJobRequest
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.streams import StreamRequest
 from raftq.wire.task_logs import LogsRequest
@@ -206,7 +206,7 @@ class Calls:
         | ResumeGroupRequest
         | ClaimDocsRequest
         | ActionRequest
-        | RunAgainRequest,
+        | NewJobRequest,
         reply_type: type[R],
         idempotency_key: str,
         matches_request: Callable[[R], bool] = lambda _reply: True,

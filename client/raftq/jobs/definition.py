@@ -104,7 +104,7 @@ class CallOptions(TypedDict, total=False):
     """The arguments of ``JobFunction.options``, converted. An option that is not set is missing."""
 
     key: str
-    rerun: bool
+    replace: bool
     delay_s: float
     at_ms: int  # since the epoch
     after: list[Any]  # of ``Job``

@@ -35,31 +35,33 @@ class PendingJobs:
         return (queue, key) in self._by_key
 
     def add(self, job: Job[Any], insert: Insert) -> None:
-        """Add a job. Those with one key share an id: the first call counts, or else the last with ``rerun``.
+        """Add a job. Those with one key share an id: the first call counts, or else the last with ``replace``.
 
         Raises:
-            ValueError: a rerun waits for the job that it replaces, directly or indirectly.
+            ValueError: a replacement waits for the job that it replaces, directly or indirectly.
         """
         first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job
         ref, first_ref = ref_of(job), ref_of(first)
         if first is job:
             self._by_id[ref.id] = job, insert
             return
-        if job.is_rerun:
+        if job.is_replacement:
             if self._by_id.keys() & ref.dependencies.keys():
                 self._move_behind_dependencies(first_ref, ref)
             first_ref.dependencies = ref.dependencies
             self._by_id[first_ref.id] = first, replace(insert, id=first_ref.id)
-        ref.id, job.is_new = first_ref.id, job.is_rerun
+        ref.id, job.is_new = first_ref.id, job.is_replacement
         first_ref.repeats.append(ref)
 
-    def _move_behind_dependencies(self, replaced: JobRef, rerun: JobRef) -> None:
+    def _move_behind_dependencies(self, replaced: JobRef, replacement: JobRef) -> None:
         moved = {replaced.id: None}  # an ordered set, with all its dependents
         for id_, (job, _) in self._by_id.items():
             if moved.keys() & ref_of(job).dependencies.keys():
                 moved[id_] = None
-        if moved.keys() & rerun.dependencies.keys():
-            raise ValueError(f"the rerun of {rerun.key!r} cannot wait for the job that it replaces")
+        if moved.keys() & replacement.dependencies.keys():
+            raise ValueError(
+                f"the replacement of {replacement.key!r} cannot wait for the job that it replaces"
+            )
         for id_ in moved:
             self._by_id[id_] = self._by_id.pop(id_)
 

@@ -5,12 +5,12 @@ running job or the caller's transaction takes it. The id of the task is random, 
 the task, which the cluster keeps unique.
 """
 
+import dataclasses
 import hashlib
 import os
 import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import replace
 from datetime import datetime
 from functools import partial, update_wrapper
 from inspect import isawaitable, iscoroutine
@@ -112,7 +112,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self,
         *,
         key: str | None = None,
-        rerun: bool = False,
+        replace: bool = False,
         delay: Duration | None = None,
         at: datetime | None = None,
         after: Sequence[Job[Any]] = (),
@@ -131,7 +131,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         Args:
             key: allow only one job of this function with this key at a time. If the key is in use, nothing changes,
                 and you get the existing job. A dead-lettered or cancelled job is replaced.
-            rerun: with a ``key``, replace the existing job in any state, so that the function runs after this call,
+            replace: with a ``key``, replace the existing job in any state, so that the function runs after this call,
                 with these arguments. A running job ends first, and is not retried.
             delay: run the job after this delay.
             at: run the job at this time. A datetime without a time zone is local time.
@@ -162,7 +162,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             refuse_options(["priority"], self.queue, 'write @app.job(order="priority")')
         options = {
             "key": key,
-            "rerun": rerun or None,
+            "replace": replace or None,
             "delay_s": None if delay is None else duration_s(delay),
             "at_ms": None if at is None else round(at.timestamp() * 1_000),
             "after": after or None,
@@ -213,7 +213,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Return a handle for the job with this id, or with this key. Sends no request.
 
         A handle by key looks the job up at each call, so it follows the key from one job to the next. It finds the
-        oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting rerun.
+        oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting replacement.
         """
         if id is not None and key is None:
             return self._handle_class(self, id)
@@ -243,11 +243,11 @@ class AsyncFunction(JobFunction[P, R_co]):
 
 
 def handle_of(
-    function: JobFunction[..., R], id_: str, *, key: str, is_rerun: bool = False
+    function: JobFunction[..., R], id_: str, *, key: str, is_replacement: bool = False
 ) -> Job[R]:
     """Return a handle for a task of a function: a ``Job``, or the subclass for a workflow."""
     handle_class = function._handle_class  # noqa: SLF001 - the accessor
-    return handle_class(function, id_, key=key, is_rerun=is_rerun)
+    return handle_class(function, id_, key=key, is_replacement=is_replacement)
 
 
 def enqueue_prepared(job: Job[R], insert: Insert) -> Job[R]:
@@ -327,11 +327,11 @@ def prepare(
     # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
     if inline_runner(function.app) is not None and not _is_running(function.queue, key):
         at_ms = delay_s = None
-    job = handle_of(function, _new_id(), key=key, is_rerun=bool(options.get("rerun")))
+    job = handle_of(function, _new_id(), key=key, is_replacement=bool(options.get("replace")))
     ref = ref_of(job)
     ref.dependencies = dependencies
-    if job.is_rerun:
-        _check_rerun(options, spec.config)
+    if job.is_replacement:
+        _check_replacement(options, spec.config)
     keep_ms, expires_ms = kept_for_ms(function), options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
         function.queue,
@@ -344,7 +344,7 @@ def prepare(
         after=list(dependencies) if dependencies else (),
         after_needs=_after_needs(options, has_parents=bool(parents)),
         key=key,
-        if_key_exists="replace" if job.is_rerun else "replace_failed",
+        if_key_exists="replace" if job.is_replacement else "replace_failed",
         kind="workflow" if spec.is_workflow else "job",
         expires=expires_ms / 1_000 if expires_ms else None,
         keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
@@ -400,20 +400,20 @@ def _encode_arguments(
     return value, parents
 
 
-def _check_rerun(options: CallOptions, config: JobConfig) -> None:
-    """Raise ValueError if ``rerun=True`` conflicts with other options."""
+def _check_replacement(options: CallOptions, config: JobConfig) -> None:
+    """Raise ValueError if ``replace=True`` conflicts with other options."""
     if options.get("key") is None:
-        raise ValueError("rerun= requires key=")
+        raise ValueError("replace= requires key=")
     if config.is_external:
-        raise ValueError("rerun= cannot be used for an external job")
+        raise ValueError("replace= cannot be used for an external job")
     if options.get("connection") is not None:
-        raise ValueError("rerun= cannot be combined with connection=")
+        raise ValueError("replace= cannot be combined with connection=")
 
 
 def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task) -> Insert:
     """Return the insert of a child or follow-up with the group and priority of ``parent``, unless it names its own."""
     options = options_of(function)
-    return replace(
+    return dataclasses.replace(
         insert,
         group=options.get("group", parent.group),
         priority=options.get("priority", parent.priority),

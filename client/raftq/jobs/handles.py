@@ -239,7 +239,7 @@ class Job(MigrationHints, Generic[R_co]):
         *,
         key: str = "",
         is_by_key: bool = False,
-        is_rerun: bool = False,
+        is_replacement: bool = False,
     ) -> None:
         self.function = function
         self.key = key
@@ -247,8 +247,8 @@ class Job(MigrationHints, Generic[R_co]):
         self._ref = JobRef(function, id_, key, is_by_key=is_by_key)
         self.is_new = True
         """False if a job with this key already existed. Always true with ``connection=``, which cannot tell."""
-        self.is_rerun = is_rerun
-        """Whether the job was enqueued with ``rerun=True``: it replaces the job with its key, or runs after it."""
+        self.is_replacement = is_replacement
+        """Whether the job was enqueued with ``replace=True``: it replaces the job with its key, or runs after it."""
 
     def __repr__(self) -> str:
         name = f"key={self.key!r}" if self._ref.is_by_key else repr(self._ref.id)
@@ -523,7 +523,7 @@ class Job(MigrationHints, Generic[R_co]):
         return task
 
     async def _fetch_current(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the current use of the key. A wait stays with the use that was found last, unless a rerun takes its place."""
+        """Read the current use of the key. A wait stays with the use that was found last, unless a replacement takes its place."""
         if wait_options.get("newer_than", -1) >= 0:
             with suppress(NotFound):
                 known = await client.task(self._ref.id, **wait_options)

@@ -60,7 +60,7 @@ CALL_OPTION_EQUIVALENTS: Final = _split_keys(
 """The equivalents for arguments of ``JobFunction.options``."""
 CALL_OPTION_NAMES: Final = (
     "key",
-    "rerun",
+    "replace",
     "after_any_end",
     "delay",
     "at",

@@ -195,16 +195,8 @@ class ActionReply(TopLevelReply, kw_only=True):
     next: str | UnsetType = UNSET
 
 
-class RunAgainRequest(Document):
-    """Enqueue a new job like the one with ``id``, or the job of the schedule with ``id``. This needs ``read`` and ``insert``.
-
-    A job must be kept as finished or cancelled, or have a record in the history. The new one gets its arguments, group,
-    priority and headers, and a workflow starts at its first step. A kept job also passes on its key, which needs ``change``.
-    The request is refused if the arguments include other jobs, or were not recorded in full.
-
-    A schedule runs even if it is paused, and its next run keeps its time. One without overlap needs ``change``, and is
-    refused while its last job is unfinished.
-    """
+class NewJobRequest(Document):
+    """The fields of a request that makes a job from something stored."""
 
     id: Id
     claimant: Claimant = ANONYMOUS
@@ -212,7 +204,24 @@ class RunAgainRequest(Document):
     idempotency_key: IdempotencyKey = ""
 
 
-class RunAgainReply(TopLevelReply, kw_only=True):
+class RerunRequest(NewJobRequest):
+    """Enqueue a new job like the one with ``id``. This needs ``read`` and ``insert``.
+
+    The job must be kept as finished or cancelled, or have a record in the history. The new one gets its arguments, group,
+    priority and headers, and a workflow starts at its first step. A kept job also passes on its key, which needs ``change``.
+    The request is refused if the arguments include other jobs, or were not recorded in full.
+    """
+
+
+class TriggerScheduleRequest(NewJobRequest):
+    """Enqueue the job of the schedule with ``id`` now. This needs ``read`` and ``insert``.
+
+    The schedule may be paused, and its next run keeps its time. One without overlap needs ``change``, and is refused while
+    its last job is unfinished.
+    """
+
+
+class NewJobReply(TopLevelReply, kw_only=True):
     """The id of the new job, which is empty after a dry run, and its queue."""
 
     id: str

@@ -91,10 +91,10 @@ class Workflow(JobFunction[P, R_co]):
         that stores the signal. ``is_new`` then says whether the last one has. They also need the permission ``insert``.
 
         Raises:
-            TypeError: there is no ``key``, an argument is a job, or you gave ``rerun``, ``at``, ``after`` or ``connection``.
+            TypeError: there is no ``key``, an argument is a job, or you gave ``replace``, ``at``, ``after`` or ``connection``.
         """
         unsupported = [
-            it for it in ("rerun", "at_ms", "after", "connection") if it in self._options
+            it for it in ("replace", "at_ms", "after", "connection") if it in self._options
         ]
         refuse_options(unsupported, "with_start", "call enqueue(…) first")
         job, insert = prepare(self, args, kwargs)
@@ -162,12 +162,12 @@ class WorkflowSpec(JobSpec):
         self._was_inspected = False
 
     def final_insert(self, insert: Insert) -> Insert:
-        """Return an insert that replaces no failed workflow, which may have to be requeued, unless it is a rerun."""
+        """Return an insert that replaces no failed workflow, which may have to be requeued, unless it is a replacement."""
         if inline_runner(self._workflow.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
         to_raw(insert.value)  # refuses arguments that the journal could not store
-        is_rerun = insert.if_key_exists == "replace"
-        return insert if is_rerun else replace(insert, if_key_exists="keep")
+        is_replacement = insert.if_key_exists == "replace"
+        return insert if is_replacement else replace(insert, if_key_exists="keep")
 
     def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
         """Make a worker run the workflows of this function."""

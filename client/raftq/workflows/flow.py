@@ -361,8 +361,8 @@ class AsyncFlow(BaseFlow):
             f"give it to the decorator of {function.name}, or limit the wait with asyncio.timeout"
         )
         refuse_options(self._options.overrides, "a job or workflow that a flow starts", advice)
-        if options_of(function).keys() & {"rerun", "connection"}:
-            raise MisuseError("a workflow cannot enqueue with rerun= or connection=: use a step")
+        if options_of(function).keys() & {"replace", "connection"}:
+            raise MisuseError("a workflow cannot enqueue with replace= or connection=: use a step")
 
     def _check_has_no_options(self, method: str) -> None:
         others = {"name": self._options.name, "undo": self._options.undo}

@@ -36,7 +36,7 @@ _SWITCH_INTERVAL_S: Final = 0.000_5
 _TERMINAL_HINTS: Final = """
 This node serves until Ctrl-C. Its dashboard is at {scheme}://{http}/ui/
 
-  raftq put emails 1    inserts a task, from another terminal
+  raftq task put emails 1    inserts a task, from another terminal
   raftqd dev            starts a node with a worker and some tasks instead, to look around
   raftqd --help         lists the settings
 """

@@ -60,7 +60,7 @@ from raftq_cluster.service.diagnostics.workflow_reports import explain_children
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.jobs import actions, listing
-from raftq_cluster.service.jobs.run_again import run_again
+from raftq_cluster.service.jobs.rerun import enqueue_new_job
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace, check_queue
 from raftq_cluster.service.protocol import jobs, requests, responses
@@ -606,7 +606,8 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("jobs", partial(listing.jobs, _call_by_name), LOCAL),
     AsyncVerb("job_counts", partial(listing.job_counts, _call_by_name), LOCAL),
     AsyncVerb("cancel", partial(actions.cancel, _call_by_name), LOCAL),
-    AsyncVerb("run_again", partial(run_again, _call_by_name), LOCAL),
+    AsyncVerb("rerun", partial(enqueue_new_job, _call_by_name), LOCAL),
+    AsyncVerb("trigger_schedule", partial(enqueue_new_job, _call_by_name), LOCAL),
     AsyncVerb("requeue", partial(actions.requeue, _call_by_name), LOCAL),
     # Stored data.
     AsyncVerb("docs", _docs, Forward(by_queue="namespace")),

@@ -181,8 +181,8 @@ in a browser, at {cluster["n1"].http_url}/ui/, or in a shell:
   export RAFTQ_URL={url}
   '{raftq}' cluster
   '{raftq}' queues
-  '{raftq}' tasks {DEAD_LETTERS}
-  '{raftq}' peek {PARTIALS}
+  '{raftq}' task list {DEAD_LETTERS}
+  '{raftq}' task list {PARTIALS} --values
 
 Stop them with: kill {pids}; their data stays until you delete it."""
 

@@ -115,7 +115,7 @@ async def test_search_history_by_id_returns_every_attempt(site: Site) -> None:
         (3, "finished", 250, ""),
     ]
     assert {it.worker for it in record.attempts} == {client.claimant}
-    again = await client.task(await client.run_again(record.id))
+    again = await client.task(await client.rerun(record.id))
     assert again.id != task.id
     assert (again.value, again.group, again.headers) == ({"to": "ada"}, "g", {"trace": "1"})
 
@@ -195,7 +195,7 @@ async def test_search_history_truncates_large_values(site: Site) -> None:
     assert (binary.truncated, binary.value) == ((), b"\0\xff")
     assert (large_binary.truncated, set(large_binary.value)) == (("value",), {0})
     with pytest.raises(InvalidRequest, match="not recorded in full"):
-        await site.client.run_again(large.id)
+        await site.client.rerun(large.id)
 
 
 @pytest.mark.parametrize("copies", [1, 5_000])
@@ -213,10 +213,10 @@ async def test_text_matches_escaped_slashes_but_not_base64(site: Site) -> None:
     assert await site.values(text="/ada") == ["customers/ada"]
 
 
-async def test_run_again_keeps_all_digits_of_numbers(site: Site) -> None:
+async def test_rerun_keeps_all_digits_of_numbers(site: Site) -> None:
     await site.finish(Raw(b"[12345678901234567.89,1.10]"))
     (record,) = (await site.client.search_history()).records
-    await site.client.run_again(record.id)
+    await site.client.rerun(record.id)
     (task,) = await site.client.claim("/shop/mail")
     assert bytes(task.value_json) == b"[12345678901234567.89,1.10]"
 

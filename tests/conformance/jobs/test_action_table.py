@@ -35,12 +35,12 @@ FOR_WORKFLOWS: Final = {
     **{(state, "cancel"): "cancel_requested" for state in STARTED},
     **{(state, "delete"): "refused" for state in STARTED},
     **{(state, "requeue"): "refused" for state in ("cancelled", FINISHED)},
-    **{(state, "rerun"): "followed" for state in STARTED},
+    **{(state, "replace"): "followed" for state in STARTED},
     **{(state, "enqueue"): "nothing" for state in (DEAD, "cancelled")},
 }
-# These functions have no history, so only a kept job can run again.
+# These functions have no history, so only a kept job can be rerun.
 RUN_AGAIN: Final = {
-    (state, "run_again"): "followed" if state in ("cancelled", FINISHED) else "refused"
+    (state, "rerun"): "followed" if state in ("cancelled", FINISHED) else "refused"
     for state, _ in TABLE
 }
 # Stands in for the browser, and runs the dashboard's own modules.
@@ -51,7 +51,7 @@ globalThis.sessionStorage = { getItem: () => null }
 const actions = await import(module)
 const told = []
 for (const [action, id] of JSON.parse(cells)) {
-  told.push(action === 'run_again' ? await actions.runAgain(id).catch(String) : actions.describe((await actions[action]([id]))[0]))
+  told.push(action === 'rerun' ? await actions.rerun(id).catch(String) : actions.describe((await actions[action]([id]))[0]))
 }
 console.log(JSON.stringify(told))
 """
@@ -83,8 +83,8 @@ def handle_of(client: Client, cell: Cell, action: str) -> Any:
     app = raftq.App("/shop", client)
     define = app.job if cell.kind == "job" else app.workflow
     function = define(name=cell.id)(job_body if cell.kind == "job" else workflow_body)
-    if action in ("enqueue", "rerun"):
-        return function.options(key="k", rerun=action == "rerun").enqueue()
+    if action in ("enqueue", "replace"):
+        return function.options(key="k", replace=action == "replace").enqueue()
     return function.job("k")
 
 
@@ -103,12 +103,12 @@ def by_client(urls: Urls, cells: list[Cell]) -> list[str]:
     with Client(urls.text) as client:
         actions: dict[str, Callable[[Cell], object]] = {
             "enqueue": lambda it: client.modify(inserts=[raftq.Insert(it.queue, {}, key="k")]),
-            "rerun": lambda it: client.modify(
+            "replace": lambda it: client.modify(
                 inserts=[raftq.Insert(it.queue, {}, key="k", if_key_exists="replace")]
             ),
             "cancel": lambda it: client.cancel(id=it.id)[0].outcome,
             "requeue": lambda it: client.requeue(id=it.id),
-            "run_again": lambda it: client.run_again(it.id),
+            "rerun": lambda it: client.rerun(it.id),
             "delete": lambda it: client.delete(client.task(it.id)),
         }
         told = []
@@ -124,9 +124,9 @@ def by_commands(urls: Urls, cells: list[Cell]) -> list[str]:
     opened = SimpleNamespace(connect=lambda *_, **__: Client(urls.text))
 
     def words(cell: Cell) -> list[str]:
-        put = ["put", cell.queue, "{}", "--task-key", "k"]
-        commands = {"enqueue": put, "rerun": [*put, "--rerun"], "delete": ["rm", cell.id]}
-        commands["run_again"] = ["history", "--id", cell.id, "--run-again"]
+        put = ["task", "put", cell.queue, "{}", "--task-key", "k"]
+        commands = {"enqueue": put, "replace": [*put, "--replace"], "delete": ["rm", cell.id]}
+        commands["rerun"] = ["rerun", cell.id]
         return commands.get(cell.action, [cell.action, cell.id])
 
     return [invoke(opened, *words(cell)).err for cell in cells]
@@ -148,12 +148,12 @@ def by_http(urls: Urls, cells: list[Cell]) -> list[str]:
     def act(cell: Cell) -> str:
         if cell.action in ("cancel", "requeue"):
             return ask(f"/v1/{cell.action}", {"queue": cell.queue, "key": "k"})
-        if cell.action == "run_again":
-            return ask("/v1/run-again", {"id": cell.id})
+        if cell.action == "rerun":
+            return ask("/v1/rerun", {"id": cell.id})
         if cell.action == "delete":
             version = json.loads(ask(f"/v1/tasks/{cell.id}"))["version"]
             return ask("/v1/modify", {"deletes": [{"id": cell.id, "version": version}]})
-        rule = "replace" if cell.action == "rerun" else "replace_failed"
+        rule = "replace" if cell.action == "replace" else "replace_failed"
         return ask(
             "/v1/modify", {"inserts": [{"queue": cell.queue, "key": "k", "if_key_exists": rule}]}
         )
@@ -171,13 +171,13 @@ def by_dashboard(urls: Urls, cells: list[Cell]) -> list[str]:
     return list(json.loads(ran.stdout))
 
 
-ACTIONS: Final = ("enqueue", "rerun", "cancel", "requeue", "delete", "run_again")
+ACTIONS: Final = ("enqueue", "replace", "cancel", "requeue", "delete", "rerun")
 FRONT_ENDS: Final[dict[str, tuple[Any, tuple[str, ...]]]] = {
     "handles": (by_handles, ACTIONS[:4]),
     "client": (by_client, ACTIONS),
     "commands": (by_commands, ACTIONS),
     "http": (by_http, ACTIONS),
-    "dashboard": (by_dashboard, ("cancel", "requeue", "run_again")),
+    "dashboard": (by_dashboard, ("cancel", "requeue", "rerun")),
 }
 
 

@@ -64,7 +64,8 @@ REQUESTS: Final[dict[str, tuple[str, Callable[[int], dict[str, Any]]]]] = {
     "workflows": ("start_workflow", lambda _: {"workflow": FLOW, "arguments": {"a": LARGE}}),
     "signals": ("signal_workflow", lambda n: {"id": f"flow-{n}", "name": "go", "value": LARGE}),
     "signals with start": ("signal_workflow", lambda n: {"workflow": FLOW, "key": str(n), "name": "go", "value": LARGE, "start": {}}),
-    "reruns": ("run_again", lambda _: {"id": "kept"}),
+    "reruns": ("rerun", lambda _: {"id": "kept"}),
+    "triggers": ("trigger_schedule", lambda _: {"id": "schedule"}),
     "locks": ("claim_docs", lambda n: {"sets": [{"namespace": "/blog/a", "key": f"{n} {key:250}"} for key in range(45)]}),
     "deletions": ("delete_history", lambda _: {"queue": "/blog/a", "key": "\x01" * 1_024, "text": "\x01" * 1_024}),
 }  # fmt: skip
@@ -111,11 +112,20 @@ async def test_repeated_requests_stay_within_cap(
         blog, shop = (node.authenticator.admit(secret_of(it)).service for it in ("blog", "shop"))
         await hold_workflows(blog)
         verb, document = REQUESTS[name]
-        if verb == "run_again":
+        if verb == "rerun":
             kept = inserting(
                 queue="/blog/a/done/gc=0", id="kept", delay_ms=10**6, value={"a": LARGE[:15_000]}
             )
             assert await ask(blog, "modify", kept) == "ok"
+        if verb == "trigger_schedule":
+            value = {
+                "queue": "/blog/a",
+                "schedule": "1h",
+                "overlap": True,
+                "arguments": {"a": LARGE[:15_000]},
+            }
+            schedule = inserting(queue="/blog/schedules", id="schedule", value=value)
+            assert await ask(blog, "modify", schedule) == "ok"
         calls = [ask(blog, verb, document(number)) for number in range(COUNT)]
         answers = await asyncio.gather(*calls) if is_pipelined else [await one for one in calls]
         assert "ok" in answers

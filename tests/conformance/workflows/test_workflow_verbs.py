@@ -82,18 +82,18 @@ async def test_signal_workflow_waits_with_only_the_permission_to_signal(site):
 @pytest.mark.parametrize("site", [raft, postgres, other_shard])
 async def test_workflow_verbs_agree_on_key_with_several_runs(site):
     async with site() as node, client_of(token(node, "w", "all:/mail/*")) as client:
-        rerun = partial(
+        replacement = partial(
             client.modify,
             inserts=[raftq.Insert(ORDER, {}, key="7", kind="workflow", if_key_exists="replace")],
         )
         send = partial(client.signal_workflow, "paid", workflow=ORDER, key="7", signal_id="evt")
-        (first,) = (await rerun()).inserted
+        (first,) = (await replacement()).inserted
         await send()
-        await rerun()
+        await replacement()
         assert (await client.workflows(ORDER, key="7"))[0].id == first.id
         await ask(node, "cancel", queue=ORDER, key="7")
         assert await client.tasks(ORDER) == []
-        (third,) = (await rerun()).inserted
+        (third,) = (await replacement()).inserted
         assert (await send()).id == first.id
         assert (await client.logs(third.id)).inbox.end == 0
 

@@ -51,7 +51,9 @@ def test_celery_sends_a_task():
     url = os.environ["RAFTQ_URL"]
     sent = Celery(broker=url, backend=url).send_task("mail")
     assert sent.state == "PENDING"
-    assert sent.id in run("raftq", "tasks", "/celery/celery", "--values", "-o", "json").stdout
+    assert (
+        sent.id in run("raftq", "task", "list", "/celery/celery", "--values", "-o", "json").stdout
+    )
 
 
 def test_in_memory_app_runs_a_job():
@@ -64,7 +66,7 @@ def test_in_memory_app_runs_a_job():
 
 
 def test_commands_of_producers_work():
-    for command in ("put /mail 7", "claim /mail", "queues", "jobs", "cluster"):
+    for command in ("task put /mail 7", "task claim /mail", "queues", "jobs", "cluster"):
         ran = run("raftq", *command.split())
         assert ran.returncode == 0, ran.stderr
 

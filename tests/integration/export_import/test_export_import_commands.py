@@ -173,7 +173,7 @@ def test_import_resumes_on_other_node_after_node_death(
         cluster.kill()
         cluster.start()
         until(lambda: unfinished(cluster.text_url()), "the import is unfinished")
-        for verb in (("put", "/a", "1"), ("export", "half.export")):
+        for verb in (("task", "put", "/a", "1"), ("export", "half.export")):
             until(partial(is_refused_as_unfinished, *verb, url=cluster.text_url(), cwd=tmp_path),
                   f"{verb} is refused")  # fmt: skip
         assert not (tmp_path / "half.export").exists()
@@ -196,7 +196,7 @@ def test_import_abandon_drops_unfinished_import(
         assert "is truncated" in feeding.end(2)
         until(lambda: unfinished(node.text_url), "the import is unfinished")
         moved("import", "--abandon", "--yes", url=node.text_url, cwd=tmp_path)
-        assert "nothing" not in moved("put", "/a", "1", url=node.text_url, cwd=tmp_path)
+        assert "nothing" not in moved("task", "put", "/a", "1", url=node.text_url, cwd=tmp_path)
         said = moved("import", "whole.export", url=node.text_url, cwd=tmp_path, code=3)
         assert "this store is not empty: it has 1 tasks, 1 queues" in said["said"]
         replace = ("import", "whole.export", "--replace")

@@ -49,94 +49,94 @@ def rows(out: str) -> list[dict]:
 
 
 def test_put_claim_renew_and_done_complete_task(command, queue):
-    (put,) = rows(command("put", queue, '{"to": "ada"}'))
-    (claimed,) = rows(command("claim", queue, "--lease", "10m"))
+    (put,) = rows(command("task", "put", queue, '{"to": "ada"}'))
+    (claimed,) = rows(command("task", "claim", queue, "--lease", "10m"))
     assert (claimed["id"], claimed["value"], claimed["claims"]) == (put["id"], {"to": "ada"}, 1)
-    (renewed,) = rows(command("renew", f"{put['id']}@{claimed['version']}"))
+    (renewed,) = rows(command("task", "renew", f"{put['id']}@{claimed['version']}"))
     assert renewed["version"] > claimed["version"]
-    command("done", f"{put['id']}@{claimed['version']}", code=3)
-    command("done", put["id"])
+    command("task", "done", f"{put['id']}@{claimed['version']}", code=3)
+    command("task", "done", put["id"])
     command("get", put["id"], code=4)
-    command("claim", queue, code=4)
+    command("task", "claim", queue, code=4)
 
 
 def test_done_reads_claim_output_from_pipe(command, queue):
-    command("put", queue, "--lines", stdin="a\nb\nc\n")
-    claimed = command("claim", queue, "--limit", "10")
+    command("task", "put", queue, "--lines", stdin="a\nb\nc\n")
+    claimed = command("task", "claim", queue, "--limit", "10")
     assert {row["value"] for row in rows(claimed)} == {"a", "b", "c"}
-    command("done", "-", stdin=claimed)
-    assert command("tasks", queue) == ""
+    command("task", "done", "-", stdin=claimed)
+    assert command("task", "list", queue) == ""
 
 
 def test_fail_retries_then_dead_letters_task(command, queue):
-    id_ = command("put", queue, "1", "-o", "id").strip()
-    command("claim", queue)
-    (retried,) = rows(command("fail", id_, "--err", "busy", "--retry-in", "0s"))
+    id_ = command("task", "put", queue, "1", "-o", "id").strip()
+    command("task", "claim", queue)
+    (retried,) = rows(command("task", "fail", id_, "--err", "busy", "--retry-in", "0s"))
     assert (retried["queue"], retried["attempt"], retried["err"]) == (queue, 1, "busy")
-    command("claim", queue)
-    command("release", id_)
-    (failed,) = rows(command("fail", id_, "--err", "no mailbox"))
+    command("task", "claim", queue)
+    command("task", "release", id_)
+    (failed,) = rows(command("task", "fail", id_, "--err", "no mailbox"))
     assert (failed["queue"], failed["err"]) == (f"{queue}/err", "no mailbox")
-    assert rows(command("peek", f"{queue}/err"))[0]["value"] == 1
+    assert rows(command("task", "list", "--values", f"{queue}/err"))[0]["value"] == 1
     command("rm", id_)
 
 
 def test_put_and_get_round_trip_bytes(command, queue, tmp_path):
     (tmp_path / "raw").write_bytes(bytes(range(256)))
-    id_ = command("put", queue, "--bytes", "--file", "raw", "-o", "id").strip()
+    id_ = command("task", "put", queue, "--bytes", "--file", "raw", "-o", "id").strip()
     assert rows(command("get", id_))[0]["value_b64"].startswith("AAECAw")
     command("rm", id_)
 
 
 def test_modify_is_atomic(command, queue):
-    (task,) = rows(command("put", queue, "1"))
+    (task,) = rows(command("task", "put", queue, "1"))
     document = {
         "inserts": [{"queue": f"{queue}/next", "value": 2}],
         "deletes": [{"id": task["id"], "version": task["version"]}],
     }
-    command("modify", "-", "--dry-run", stdin=json.dumps(document))
-    assert len(rows(command("tasks", queue))) == 1
-    command("modify", "-", stdin=json.dumps(document))
-    command("modify", "-", stdin=json.dumps(document), code=3)
-    assert command("tasks", queue) == ""
-    assert len(rows(command("tasks", f"{queue}/next"))) == 1
+    command("task", "modify", "-", "--dry-run", stdin=json.dumps(document))
+    assert len(rows(command("task", "list", queue))) == 1
+    command("task", "modify", "-", stdin=json.dumps(document))
+    command("task", "modify", "-", stdin=json.dumps(document), code=3)
+    assert command("task", "list", queue) == ""
+    assert len(rows(command("task", "list", f"{queue}/next"))) == 1
     command("rm", "--queue", f"{queue}/next", "--yes")
 
 
 def test_put_with_same_key_inserts_once(command, queue):
-    first = command("put", queue, "1", "--idempotency-key", f"key-of-{queue[-4:]}")
-    again = command("put", queue, "1", "--idempotency-key", f"key-of-{queue[-4:]}")
+    first = command("task", "put", queue, "1", "--idempotency-key", f"key-of-{queue[-4:]}")
+    again = command("task", "put", queue, "1", "--idempotency-key", f"key-of-{queue[-4:]}")
     assert first == again
-    assert len(rows(command("tasks", queue))) == 1
-    command("put", queue, "2", "--idempotency-key", f"key-of-{queue[-4:]}", code=3)
+    assert len(rows(command("task", "list", queue))) == 1
+    command("task", "put", queue, "2", "--idempotency-key", f"key-of-{queue[-4:]}", code=3)
     command("rm", "--queue", queue, "--yes")
 
 
 def test_put_with_taken_id_is_conflict(command, queue):
     id_ = f"id-{queue[-4:]}"
-    command("put", queue, "1", "--id", id_)
-    command("put", queue, "1", "--id", id_, code=3)
+    command("task", "put", queue, "1", "--id", id_)
+    command("task", "put", queue, "1", "--id", id_, code=3)
     command("rm", id_)
 
 
 def test_queues_pause_blocks_claims_until_resume(command, queue):
-    command("put", queue, "1")
+    command("task", "put", queue, "1")
     command("queues", "set", queue, "--order", "fifo", "--lease", "5m")
     command("queues", "pause", queue)
-    command("claim", queue, code=4)
+    command("task", "claim", queue, code=4)
     (settings,) = [row for row in rows(command("queues", "settings")) if row["pattern"] == queue]
     assert settings == {"pattern": queue, "order": "fifo", "paused": True, "lease_ms": 300_000}
     command("queues", "resume", queue)
-    command("claim", queue)
+    command("task", "claim", queue)
     command("queues", "set", queue, "--clear")
     assert queue not in command("queues", "settings")
     command("rm", "--queue", queue, "--yes", code=4)  # the one task is claimed
-    command("release", *command("tasks", queue, "-o", "id").split())
+    command("task", "release", *command("task", "list", queue, "-o", "id").split())
     command("rm", "--queue", queue, "--yes")
 
 
 def test_queues_cluster_and_top_show_state(command, queue):
-    command("put", queue, "1", "--delay", "1h")
+    command("task", "put", queue, "1", "--delay", "1h")
     (shown,) = rows(command("queues", "--exact", queue))
     assert (shown["tasks"], shown["delayed"], shown["ready"]) == (1, 1, 0)
     assert "DELAYED" in command("queues", "-o", "table")
@@ -162,19 +162,19 @@ def test_check_passes_on_healthy_node(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
-        (("put", "a b", "1"), 2),
-        (("put", "q" * 300, "1"), 2),
-        (("put", "q", "x" * 1_100_000), 2),
+        (("task", "put", "a b", "1"), 2),
+        (("task", "put", "q" * 300, "1"), 2),
+        (("task", "put", "q", "x" * 1_100_000), 2),
         (("get", "ghost"), 4),
-        (("done", "ghost@1"), 3),
-        (("claim", "nothing/here"), 4),
+        (("task", "done", "ghost@1"), 3),
+        (("task", "claim", "nothing/here"), 4),
         (("nonsense",), 2),
     ],
 )
 def test_cli_exit_code_matches_error_kind(node, tmp_path, arguments, code):
     # One argument of a command line may have 128 KiB, so the large value goes through stdin.
-    stdin = arguments[2] if len(arguments) == 3 and len(arguments[2]) > 100_000 else ""
-    given = arguments[:2] if stdin else arguments
+    stdin = arguments[-1] if len(arguments[-1]) > 100_000 else ""
+    given = arguments[:-1] if stdin else arguments
     ran = run_raftq(*given, cwd=tmp_path, stdin=stdin, env={"RAFTQ_URL": node.text_url})
     assert ran.returncode == code, ran.stderr
     assert ran.stdout == ""
@@ -213,7 +213,7 @@ def on_a_terminal(node: NodeProcess, keys: bytes, *arguments: str) -> tuple[int,
 
 
 def test_put_without_value_on_terminal_inserts_nothing(node):
-    code, screen = on_a_terminal(node, b"", "put", "valueless")
+    code, screen = on_a_terminal(node, b"", "task", "put", "valueless")
     assert code == 2
     assert "A value is missing" in screen
     with raftq.Client(node.text_url) as client:
@@ -234,7 +234,7 @@ def test_rm_queue_asks_for_confirmation_on_terminal(node):
 def test_terminal_gets_table_and_q_quits_top(node):
     with raftq.Client(node.text_url) as client:
         task = client.put("seen", {"x": 1})
-        code, screen = on_a_terminal(node, b"", "peek", "seen")
+        code, screen = on_a_terminal(node, b"", "task", "list", "--values", "seen")
         assert code == 0
         assert "VALUE" in screen
         assert task.id in screen
@@ -259,7 +259,7 @@ def test_cli_exits_7_and_prints_key_on_unknown_outcome(tmp_path):
     with HTTPServer(("127.0.0.1", 0), Mute) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
-        ran = run_raftq("put", "q", "1", "--url", url, "--timeout", "3s", cwd=tmp_path)
+        ran = run_raftq("task", "put", "q", "1", "--url", url, "--timeout", "3s", cwd=tmp_path)
         server.shutdown()
     assert ran.returncode == 7, ran.stderr
     assert "--idempotency-key " in ran.stderr
@@ -287,7 +287,7 @@ def test_cli_exits_quietly_on_closed_pipe(node, tmp_path, arguments):
 
 @pytest.mark.parametrize("output", ["jsonl", "table", "csv"])
 def test_put_lines_inserts_all_despite_closed_stdout(node, tmp_path, queue, output):
-    arguments = ("put", queue, "--lines", "-o", output)
+    arguments = ("task", "put", queue, "--lines", "-o", output)
     ran = run_without_reader(node, tmp_path, *arguments, stdin="1\n" * 501)
     assert ran == (0, "500 tasks put\n1 task put\n")
     with raftq.Client(node.text_url) as client:
@@ -296,7 +296,7 @@ def test_put_lines_inserts_all_despite_closed_stdout(node, tmp_path, queue, outp
 
 @pytest.mark.parametrize("output", ["jsonl", "table", "csv"])
 def test_put_succeeds_despite_closed_stdout_if_output_fits_buffer(node, tmp_path, queue, output):
-    ran = run_without_reader(node, tmp_path, "put", queue, "1", "-o", output)
+    ran = run_without_reader(node, tmp_path, "task", "put", queue, "1", "-o", output)
     assert ran == (0, "1 task put\n")
 
 
@@ -311,7 +311,7 @@ def test_put_succeeds_despite_closed_stdout_if_output_fits_buffer(node, tmp_path
 def test_cli_reports_unwritable_stdout(node, tmp_path, streams, code, said):
     env = child_environment({"RAFTQ_URL": node.text_url, "PYTHONUNBUFFERED": ""})
     ran = subprocess.run(
-        ["bash", "-c", f"{shlex.quote(sys.executable)} -m raftq.cli put nowhere 1 {streams}"],
+        ["bash", "-c", f"{shlex.quote(sys.executable)} -m raftq.cli task put nowhere 1 {streams}"],
         env=env, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert (ran.returncode, ran.stderr.replace("1 task put\n", "", code)) == (code, said)

@@ -69,17 +69,17 @@ def test_modify_applies_tasks_and_docs_atomically(command: Command, tmp_path: Pa
     plan.write_text(
         json.dumps({"inserts": [{"queue": "/plan", "id": "t"}], "doc_inserts": [insert]})
     )
-    command("modify", "plan.json", "--dry-run")
+    command("task", "modify", "plan.json", "--dry-run")
     assert command("doc", "list", "/plan") == []
-    command("modify", "plan.json")
-    command("modify", "plan.json", code=3)
+    command("task", "modify", "plan.json")
+    command("task", "modify", "plan.json", code=3)
     assert "doc_insert" in command.err
     stale = {"deletes": [{"id": "t", "version": 0}],
              "doc_deletes": [{"namespace": "/plan", "id": "d", "version": 7}]}  # fmt: skip
     plan.write_text(json.dumps(stale))
-    command("modify", "plan.json", code=3)
-    assert [row["id"] for row in command("tasks", "/plan")] == ["t"]
+    command("task", "modify", "plan.json", code=3)
+    assert [row["id"] for row in command("task", "list", "/plan")] == ["t"]
     stale["doc_deletes"][0]["version"] = 0
     plan.write_text(json.dumps(stale))
-    command("modify", "plan.json")
+    command("task", "modify", "plan.json")
     assert command("doc", "list", "/plan") == []

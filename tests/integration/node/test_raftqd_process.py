@@ -70,7 +70,7 @@ def test_raftqd_accepts_values_up_to_configured_limit(tmp_path):
     flags = ("--max-value-bytes", "8MiB", "--max-body-bytes", "16MiB")
     (tmp_path / "large").write_bytes(bytes(5_000_000))
     with NodeProcess(tmp_path / "data", *MEMORY, *flags) as node:
-        put = ("put", "q", "--bytes", "--file", "large", "--url", node.text_url)
+        put = ("task", "put", "q", "--bytes", "--file", "large", "--url", node.text_url)
         ran = run_raftq(*put, cwd=tmp_path)
         assert ran.returncode == 0, ran.stderr
         with raftq.Client(node.text_url, max_value_bytes=8 << 20) as client:

@@ -203,10 +203,15 @@ def test_cli_reads_credentials_from_environment(node, tmp_path):
         {"RAFTQ_TOKEN": node.secrets["ops"]},
         {"RAFTQ_TOKEN_FILE": str(tmp_path / "token")},
     ):
-        ran = run_raftq("put", "q", "1", cwd=tmp_path, RAFTQ_URL=node.url, RAFTQ_CA=ca, **env)
+        ran = run_raftq(
+            "task", "put", "q", "1", cwd=tmp_path, RAFTQ_URL=node.url, RAFTQ_CA=ca, **env
+        )
         assert ran.returncode == 0, ran.stderr
     flags = ("--token-file", str(tmp_path / "token"), "--ca", ca)
-    assert run_raftq("tasks", "q", *flags, cwd=tmp_path, RAFTQ_URL=node.http_url).returncode == 0
+    assert (
+        run_raftq("task", "list", "q", *flags, cwd=tmp_path, RAFTQ_URL=node.http_url).returncode
+        == 0
+    )
     in_url = node.url.replace("://", f"://{node.secrets['ops']}@")
     assert run_raftq("queues", cwd=tmp_path, RAFTQ_URL=in_url, RAFTQ_CA=ca).returncode == 0
 
@@ -231,8 +236,11 @@ def test_logs_and_errors_contain_no_secret(tmp_path):
                 (("queues",), {"RAFTQ_URL": in_url}),
                 (("queues",), {"RAFTQ_URL": in_url.replace("raftqs", "bad")}),
                 (("queues",), {"RAFTQ_URL": in_url + ":x"}),
-                (("put", "q", "1"), {"RAFTQ_URL": node.url, "RAFTQ_TOKEN": secret + "x"}),
-                (("put", "q", "1"), {"RAFTQ_URL": node.http_url, "RAFTQ_TOKEN": secret + " x"}),
+                (("task", "put", "q", "1"), {"RAFTQ_URL": node.url, "RAFTQ_TOKEN": secret + "x"}),
+                (
+                    ("task", "put", "q", "1"),
+                    {"RAFTQ_URL": node.http_url, "RAFTQ_TOKEN": secret + " x"},
+                ),
             )
         ]
         assert secret not in "".join(shown) + node.process.logs()

@@ -31,7 +31,9 @@ def test_security_guide_quick_start_commands_work(tmp_path: Path) -> None:
         "for _ in $(seq 600); do grep -q ready ready && break; sleep 0.05; done\n"
         + url.replace("127.0.0.1:7979", "$(sed 's/.*text=//; s/ .*//' ready)")
     )
-    script = "\n".join(["set -e", "trap 'kill $node' EXIT", umask, *lines, "raftq tasks emails"])
+    script = "\n".join(
+        ["set -e", "trap 'kill $node' EXIT", umask, *lines, "raftq task list emails"]
+    )
     env = child_environment()
     env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
     ran = subprocess.run(

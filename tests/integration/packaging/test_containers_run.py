@@ -254,7 +254,7 @@ def raftq(deployment: Deployment, *words: str) -> subprocess.CompletedProcess:
 
 
 def test_compose_cli_has_all_permissions(deployment):
-    done = raftq(deployment, "put", "/mail/out", '{"to": "ada@example.org"}')
+    done = raftq(deployment, "task", "put", "/mail/out", '{"to": "ada@example.org"}')
     assert done.returncode == 0, done.stderr
     shown = raftq(deployment, "cluster", "-o", "json")
     assert shown.returncode == 0, shown.stderr

@@ -100,7 +100,9 @@ async def test_node_restarts_behind_pgbouncer_and_leaves_no_session_state(server
         for _ in range(4):
             with NodeProcess(tmp_path / "node", *flags) as node:
                 assert (
-                    run_raftq("--url", node.http_url, "put", "/a", "1", cwd=tmp_path).returncode
+                    run_raftq(
+                        "--url", node.http_url, "task", "put", "/a", "1", cwd=tmp_path
+                    ).returncode
                     == 0
                 )
                 assert node.stop() == 0

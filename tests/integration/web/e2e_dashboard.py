@@ -165,7 +165,7 @@ def test_task_page_links_to_dependents(shop: Shop) -> None:
     expect(shown.get_by_role("listitem")).to_have_text(
         [re.compile("blocked in /shop/send")] * 5 + ["and more"]
     )
-    expect(shown).to_contain_text(f"raftq tasks --after {failed.id}")
+    expect(shown).to_contain_text(f"raftq task list --after {failed.id}")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/send")
     expect(page.locator(".summary")).to_contain_text(
         f"it is waiting for {failed.id} (dead-lettered)"
@@ -191,13 +191,13 @@ def test_failed_page_requeues_all_tasks_of_error_after_one_confirmation(shop: Sh
 
     page.route("**/v1/tasks?queue=*", empty_first_page)
     page.locator("tr", has_text="/shop/ship").get_by_role("checkbox").check()
-    page.get_by_role("button", name="Retry", exact=True).click()
+    page.get_by_role("button", name="Requeue", exact=True).click()
     dialog = page.get_by_role("dialog")
     expect(dialog).to_be_visible()
     assert Axe().run(page).response["violations"] == []
     dialog.get_by_label("All at once").check()
     expect(dialog).to_contain_text("raftq requeue /shop/ship/err --error")
-    dialog.get_by_role("button", name="Retry 12 tasks").click()
+    dialog.get_by_role("button", name="Requeue 12 tasks").click()
     expect(page.get_by_role("status").last).to_contain_text("12 tasks requeued")
     (stats,) = shop.client.queues(exact="/shop/ship")
     assert stats.ready == 12
@@ -260,18 +260,18 @@ def test_failed_page_requeues_ten_first_and_reports_missing_worker(shop: Shop) -
     page = shop.open("failed.html")
     page.get_by_role("row", name="/shop/pack-up").get_by_role("link").click()
     page.get_by_role("link", name=failed[-1].id).click()
-    page.get_by_role("button", name="Retry", exact=True).click()
+    page.get_by_role("button", name="Requeue", exact=True).click()
     expect(page.locator(".summary")).to_contain_text("waiting")
     page.go_back()
     expect(page.get_by_role("row", name=failed[0].id)).to_be_visible()
     expect(page.get_by_role("row", name=failed[-1].id)).to_have_count(0)
-    page.get_by_role("button", name="Retry 12").click()
+    page.get_by_role("button", name="Requeue 12").click()
     dialog = page.get_by_role("dialog")
     expect(dialog.locator("rq-command")).to_contain_text(f"raftq requeue {failed[0].id} ")
     dialog.get_by_label("All at once").check()
     expect(dialog.locator("rq-command")).to_contain_text("raftq requeue /shop/pack-up/err --error")
     dialog.get_by_label("10 first").check()
-    dialog.get_by_role("button", name="Retry 12 tasks").click()
+    dialog.get_by_role("button", name="Requeue 12 tasks").click()
     message = "0 of 10 completed, and no worker is polling /shop/pack-up"
     expect(page.get_by_role("status").last).to_contain_text(message)
     page.context.close()
@@ -281,9 +281,9 @@ def test_failed_page_requeues_ten_first_and_reports_missing_worker(shop: Shop) -
 def test_queue_page_requeues_failed_tasks(shop: Shop) -> None:
     failed = shop.failed_task("/shop/refund")
     page = shop.open("queue.html?name=/shop/refund&state=failed")
-    expect(page.locator("rq-command").last).to_contain_text("raftq tasks /shop/refund/err")
-    page.get_by_role("button", name="Retry 1").click()
-    page.get_by_role("dialog").get_by_role("button", name="Retry 1 task").click()
+    expect(page.locator("rq-command").last).to_contain_text("raftq task list /shop/refund/err")
+    page.get_by_role("button", name="Requeue 1").click()
+    page.get_by_role("dialog").get_by_role("button", name="Requeue 1 task").click()
     expect(page.get_by_role("status").last).to_contain_text("1 task requeued")
     (again,) = shop.client.claim("/shop/refund")
     assert again.id == failed.id
@@ -395,7 +395,7 @@ def test_queue_page_resume_keeps_setting_only_to_override_prefix(shop: Shop) -> 
 def test_dashboard_disables_buttons_for_read_only_token(shop: Shop) -> None:
     failed = shop.failed_task("/shop/charge")
     page = shop.open(f"task.html?id={failed.id}", token="reader")
-    button = page.get_by_role("button", name="Retry", exact=True)
+    button = page.get_by_role("button", name="Requeue", exact=True)
     expect(button).to_be_disabled()
     assert "delete:/shop/charge/err" in str(button.get_attribute("title"))
     page.context.close()

@@ -29,7 +29,7 @@ def test_open_dashboard_survives_leader_loss(tmp_path: Path) -> None:
             cluster.kill(leader)
             lost = page.locator("rq-sidebar .cluster .count")
             expect(lost).to_have_text("1 down", timeout=WAIT_MS)
-            page.get_by_role("button", name="Retry", exact=True).click()
+            page.get_by_role("button", name="Requeue", exact=True).click()
             expect(page.locator(".summary")).to_contain_text("waiting", timeout=WAIT_MS)
             assert client.task(task.id).queue == "/shop/charge"
             page.get_by_role("link", name="Overview").click()

@@ -111,7 +111,7 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     expect(dialog.locator("rq-command")).to_have_attribute("line", f"raftq fork {failed.id}")
     dialog.get_by_role("button", name="Cancel").click()
     page.goto(error_page_of(shop))
-    page.get_by_role("button", name="Retry").click()
+    page.get_by_role("button", name="Requeue").click()
     expect(page.locator("rq-progress")).to_contain_text(f"raftq fork {failed.id}")
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("Workflows are cancelled instead")

@@ -33,8 +33,8 @@ def test_history_page_finds_customer_and_runs_record_again(shop: Shop) -> None:
     expect(page.locator(".details")).to_contain_text("Queue time")
     expect(page.locator(".attempts tbody tr")).to_contain_text([f"KeyError: {HOSTILE}", "finished"])
     assert Axe().run(page).response["violations"] == []
-    page.get_by_role("button", name="Run again").click()
-    page.get_by_role("dialog").get_by_role("button", name="Run again").click()
+    page.get_by_role("button", name="Rerun").click()
+    page.get_by_role("dialog").get_by_role("button", name="Rerun").click()
     expect(page.locator(".summary")).to_contain_text("waiting")
     (again,) = client.claim("/past/order")
     assert again.value == {"to": "ada@example.org", "note": HOSTILE}

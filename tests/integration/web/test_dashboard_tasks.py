@@ -123,7 +123,8 @@ def test_task_page_does_not_report_unknown_outcome_as_failure(shop: Shop) -> Non
     page = shop.open(f"task.html?id={task.id}")
     problem = {"code": "outcome_unknown", "detail": "leadership was lost"}
     page.route("**/v1/modify", lambda route: route.fulfill(status=504, json=problem))
-    page.get_by_role("button", name="Run now").click()
+    page.get_by_role("button", name="Edit").click()
+    page.get_by_role("dialog").get_by_role("button", name="Save").click()
     expect(page.get_by_role("status").last).to_contain_text("Outcome unknown. leadership was lost")
     page.context.close()
     shop.errors.clear()  # the browser logs the 504
@@ -158,7 +159,7 @@ def test_dashboard_handles_empty_errors_and_odd_queue_names(shop: Shop) -> None:
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/err")
     expect(page.locator("h1")).to_have_text("/err")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=--url=raftq://h:1")
-    expect(page.locator("rq-command").last).to_contain_text("raftq tasks -- --url=raftq://h:1")
+    expect(page.locator("rq-command").last).to_contain_text("raftq task list -- --url=raftq://h:1")
     shop.client.delete(lone, option, shop.client.task(task.id))
     page.context.close()
     assert shop.errors == []

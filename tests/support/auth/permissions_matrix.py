@@ -120,7 +120,10 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
         sees({"ids": ["H"]}, "delete"),  # a plain task that is held
         Rule({"queue": "Q", "state": "waiting"}, (Requirement("read"), Requirement("change"))),
     ),
-    "run_again": (Rule({"id": "F"}, (Requirement("read", is_told=False), Requirement("insert"))),),
+    "trigger_schedule": (
+        Rule({"id": "S"}, (Requirement("read", is_told=False), Requirement("insert"))),
+    ),
+    "rerun": (Rule({"id": "F"}, (Requirement("read", is_told=False), Requirement("insert"))),),
     "requeue": (
         Rule(
             {"ids": ["F"]}, (Requirement("delete", "Q/err", is_told=False), Requirement("insert"))

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-ACTIONS: Final = ("enqueue", "rerun", "cancel", "requeue", "delete", "expire")
+ACTIONS: Final = ("enqueue", "replace", "cancel", "requeue", "delete", "expire")
 ATTEMPTS: Final = 2
 BACKOFF_MS: Final = 3_600_000
 EXPIRES_MS: Final = 600_000

@@ -98,7 +98,7 @@ def test_modify_passes_doc_parts_unchanged(tmp_path):
     client = RecordingClient(
         change=Modified(inserted=[], changed=[], docs_inserted=[DOC], docs_changed=[DOC])
     )
-    ran = invoke(client, "modify", str(tmp_path / "plan.json"))
+    ran = invoke(client, "task", "modify", str(tmp_path / "plan.json"))
     (request,) = (given[1] for name, given, _ in client.calls if name == "change")
     assert json.loads(encode(request, "json")) == document
     assert ran.err == "3 changes of docs made\n"

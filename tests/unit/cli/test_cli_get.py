@@ -98,11 +98,11 @@ def test_get_lists_dependents():
     waiting = TaskPage(tasks=[task("a"), task("b")], next="9")
     client = RecordingClient(tasks=[task("t1")], page=waiting)
     card = invoke(client, "get", "t1", "-o", "table").out
-    assert "\nblocks    a, b and others: raftq tasks --after t1\n" in f"{card}\n"
-    listed = invoke(client, "tasks", "--after", "t1", "-o", "id")
+    assert "\nblocks    a, b and others: raftq task list --after t1\n" in f"{card}\n"
+    listed = invoke(client, "task", "list", "--after", "t1", "-o", "id")
     assert listed.out.split() == ["a", "b"]
     assert client.asked("page")[-1]["after"] == "t1"
-    assert invoke(client, "tasks", "--after", "t1", "--id", "a").code == 2
+    assert invoke(client, "task", "list", "--after", "t1", "--id", "a").code == 2
 
 
 def test_get_shows_headers():
@@ -115,6 +115,6 @@ def test_get_shows_headers():
 
 def test_put_sends_headers():
     client = RecordingClient()
-    assert invoke(client, "put", "q", "1", "--header", "trace").code == 2
-    invoke(client, "put", "q", "1", "--header", "trace=a=b", "--header", "empty=")
+    assert invoke(client, "task", "put", "q", "1", "--header", "trace").code == 2
+    invoke(client, "task", "put", "q", "1", "--header", "trace=a=b", "--header", "empty=")
     assert client.calls[0][2]["inserts"][0].headers == {"trace": "a=b", "empty": ""}

@@ -60,8 +60,8 @@ def test_history_shows_table_details_and_next_cursor(raftq: Raftq) -> None:
     assert "  250ms  finished  " in raftq("history --id a -o table").out
 
 
-def test_history_runs_record_again_and_deletes_records(raftq: Raftq) -> None:
-    new_id = raftq("history --id a --run-again").out.strip()
+def test_record_can_be_rerun_and_deleted(raftq: Raftq) -> None:
+    new_id = raftq("rerun a").out.strip()
     assert "ada@example.org" in raftq(f"get {new_id}").out
     assert raftq("history --text ada@ --delete --dry-run -o id").out == "a\n"
     assert "deleted 1 record" in raftq("history --text ada@ --delete").err
@@ -73,7 +73,6 @@ def test_history_runs_record_again_and_deletes_records(raftq: Raftq) -> None:
     [
         "--delete",
         "--delete --text a --since 1d",
-        "--run-again",
         "--since yesterday",
         "/shop/mail --delete --text=",
         "/shop/mail --delete --limit 1",
@@ -107,7 +106,7 @@ def test_dead_letter_leaves_dead_letter_in_its_queue(raftq: Raftq, queue) -> Non
 def test_tasks_shows_the_state_of_ended_tasks(raftq: Raftq, queue) -> None:
     with queue.client() as client:
         client.put("/shop/mail/done/gc=0", id="c", delay="1h")
-    _, failed, finished = raftq("tasks --id b --id c -o table").out.splitlines()
+    _, failed, finished = raftq("task list --id b --id c -o table").out.splitlines()
     assert (" failed " in failed, " finished " in finished) == (True, True)
 
 

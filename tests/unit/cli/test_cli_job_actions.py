@@ -16,7 +16,7 @@ def run(jobs, line):
 @pytest.mark.parametrize(
     ("line", "code", "undone"),
     [
-        ("done ID", 2, []),
+        ("task done ID", 2, []),
         ("perfectqueue force-finish ID", 2, []),
         ("perfectqueue cancel-request ID", 0, ["7"]),
     ],

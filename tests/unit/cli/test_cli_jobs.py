@@ -254,9 +254,9 @@ def test_cancel_keeps_job_as_cancelled_without_a_worker(queue, jobs):
     assert jobs["scheduled"].status().state == "cancelled"
 
 
-@pytest.mark.parametrize("words", [["requeue", "--to", "/shop/other"], ["fail"]])
+@pytest.mark.parametrize("words", [["requeue", "--to", "/shop/other"], ["task", "fail"]])
 def test_requeue_and_fail_refuse_blocked_job(queue, jobs, words):
-    ran = run(queue, words[0], jobs["blocked"].id, *words[1:])
+    ran = run(queue, *words, jobs["blocked"].id)
     assert "is waiting for other tasks" in ran.err
     assert jobs["blocked"].status().state == "blocked"
 

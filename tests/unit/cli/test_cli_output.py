@@ -14,7 +14,7 @@ from raftq.wire.membership import Member
 
 
 def tasks(*arguments, listed, env=None):
-    return invoke(RecordingClient(tasks=listed), "tasks", "emails", *arguments, env=env)
+    return invoke(RecordingClient(tasks=listed), "task", "list", "emails", *arguments, env=env)
 
 
 def test_output_to_pipe_is_jsonl_with_utc_times():
@@ -189,11 +189,13 @@ def test_narrow_table_keeps_errors_and_names_dropped_columns(monkeypatch):
         claims=3, value={"to": "ada@example.org"}, err="ConnectionRefusedError: no answer from the mail server",
     )  # fmt: skip
     client = RecordingClient(tasks=[failed])
-    header, line, told = narrow(monkeypatch, client, "tasks", "x", "--values")
+    header, line, told = narrow(monkeypatch, client, "task", "list", "x", "--values")
     assert header.split() == ["ID", "VERSION", "STATE", "ERROR", "VALUE"]
     assert "ConnectionRefusedError:" in line
     assert "no room for ATTEMPT, CLAIMS, QUEUE: -o wide shows all columns" in told
-    chosen = invoke(client, "tasks", "x", "-o", "table", "--columns", "id,queue,err,version,claims")
+    chosen = invoke(
+        client, "task", "list", "x", "-o", "table", "--columns", "id,queue,err,version,claims"
+    )
     assert chosen.out.split()[-1] == "3"
 
 

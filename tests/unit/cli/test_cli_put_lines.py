@@ -1,4 +1,4 @@
-"""``raftq put --lines`` that ends early: which lines are stored, and how the others are inserted."""
+"""``raftq task put --lines`` that ends early: which lines are stored, and how the others are inserted."""
 
 import pytest
 from tests.support.client.raftq_command import invoke
@@ -22,22 +22,24 @@ def failing_after(batches: int, error: RaftqError) -> RecordingClient:
 
 
 def test_put_lines_reports_number_of_invalid_line():
-    ran = invoke(RecordingClient(), "put", "q", "--lines", stdin=b'1\n\n{"a":\n')
+    ran = invoke(RecordingClient(), "task", "put", "q", "--lines", stdin=b'1\n\n{"a":\n')
     assert (ran.code, ran.err.splitlines()) == (2, [
-        "raftq put: line 3 of the input: The value is not JSON: Expecting value: column 6 (char 5)",
+        "raftq task put: line 3 of the input: The value is not JSON: Expecting value: column 6 (char 5)",
         "  next: correct the line, then run the command again",
     ])  # fmt: skip
 
 
 def test_put_lines_reports_stored_lines_after_invalid_line():
     client = RecordingClient()
-    ran = invoke(client, "put", "my q", "--lines", "-q", stdin=b"\n" + BATCHES + b"1\n[\n1\n")
+    ran = invoke(
+        client, "task", "put", "my q", "--lines", "-q", stdin=b"\n" + BATCHES + b"1\n[\n1\n"
+    )
     assert len(client.asked("modify")) == 2
     assert ran.err.startswith(
         "Tasks stored: 1000, from the lines up to 1001."
         " Leave these lines out when you run the command again:\n"
-        "  tail -n +1002 FILE | raftq put 'my q' --lines --quiet\n"
-        "raftq put: line 1003 of the input: "
+        "  tail -n +1002 FILE | raftq task put 'my q' --lines --quiet\n"
+        "raftq task put: line 1003 of the input: "
     )
 
 
@@ -52,8 +54,8 @@ def test_put_lines_reports_stored_lines_after_invalid_line():
 )
 def test_put_lines_resume_command_stores_no_line_twice(error, options, again):
     client = failing_after(1, error)
-    ran = invoke(client, "put", "q", "--lines", *options, stdin=BATCHES)
-    assert f"\n  tail -n +501 FILE | raftq put q --lines{again}\n" in ran.err
+    ran = invoke(client, "task", "put", "q", "--lines", *options, stdin=BATCHES)
+    assert f"\n  tail -n +501 FILE | raftq task put q --lines{again}\n" in ran.err
 
 
 def test_put_lines_resume_command_keeps_options(tmp_path):
@@ -62,9 +64,9 @@ def test_put_lines_resume_command_keeps_options(tmp_path):
     client = failing_after(1, Overloaded("busy"))
     before = ("--url", "raftq://h:1")
     after = ("--delay", "1h", "--priority=-3", "--group", "a b", "--bytes", f"--file={path}")
-    ran = invoke(client, *before, "put", "q", "--lines", *after)
+    ran = invoke(client, *before, "task", "put", "q", "--lines", *after)
     assert (
-        "raftq put q --lines --url raftq://h:1 --delay 1h --priority -3 --group 'a b' --bytes\n"
+        "raftq task put q --lines --url raftq://h:1 --delay 1h --priority -3 --group 'a b' --bytes\n"
         in ran.err
     )
 
@@ -72,11 +74,13 @@ def test_put_lines_resume_command_keeps_options(tmp_path):
 @pytest.mark.parametrize(("batches", "options"), [(0, ()), (1, ("--dry-run",))])
 def test_put_lines_prints_no_resume_command_if_nothing_was_stored(batches, options):
     client = failing_after(batches, Overloaded("busy"))
-    assert "tail" not in invoke(client, "put", "q", "--lines", *options, stdin=BATCHES).err
+    assert "tail" not in invoke(client, "task", "put", "q", "--lines", *options, stdin=BATCHES).err
 
 
 def test_put_lines_resume_command_hides_token():
     client = failing_after(1, Overloaded("busy"))
-    ran = invoke(client, "put", "q", "--lines", "--url", "raftqs://rq_secret@h:1", stdin=BATCHES)
+    ran = invoke(
+        client, "task", "put", "q", "--lines", "--url", "raftqs://rq_secret@h:1", stdin=BATCHES
+    )
     assert "--url 'raftqs://***@h:1'" in ran.err
     assert "rq_secret" not in ran.err

@@ -160,24 +160,26 @@ def test_schedules_resume_of_active_schedule_keeps_overdue_run(jobs):
 
 def test_schedules_run_enqueues_a_job_and_keeps_the_next_run(jobs):
     added = json.loads(run(jobs.queue, "add", "/shop/report", "1h", '{"month": 7}').out)
-    assert run(jobs.queue, "run", added["id"], "--dry-run").code == 0
-    assert app.client.task(run(jobs.queue, "run", added["id"]).out.strip()).queue == "/shop/report"
+    assert run(jobs.queue, "trigger", added["id"], "--dry-run").code == 0
+    assert (
+        app.client.task(run(jobs.queue, "trigger", added["id"]).out.strip()).queue == "/shop/report"
+    )
     assert json.loads(run(jobs.queue).out) == added
     jobs.advance()
     assert ran == [7]
-    assert "there is no schedule" in run(jobs.queue, "run", "/shop/unknown").err
+    assert "there is no schedule" in run(jobs.queue, "trigger", "/shop/unknown").err
 
 
 def test_schedules_run_overlaps_no_run_if_the_schedule_forbids_it(jobs):
     added = json.loads(run(jobs.queue, "add", "/shop/report", "1h", "--no-overlap").out)
-    first, second = (run(jobs.queue, "run", "/shop/report") for _ in range(2))
+    first, second = (run(jobs.queue, "trigger", "/shop/report") for _ in range(2))
     assert (first.code, second.code, "has not ended" in second.err) == (0, 2, True)
     assert json.loads(run(jobs.queue).out)["next"] == added["next"]
     jobs.advance()
-    assert run(jobs.queue, "run", added["id"]).code == 0
+    assert run(jobs.queue, "trigger", added["id"]).code == 0
 
 
 def test_schedules_run_enqueues_nothing_outside_the_app_of_the_schedule(jobs):
     app.client.put("/blog/schedules", {"queue": "/shop/report", "schedule": "1h"}, delay="1h")
-    assert "only below /blog/" in run(jobs.queue, "run", "/shop/report").err
+    assert "only below /blog/" in run(jobs.queue, "trigger", "/shop/report").err
     assert app.client.tasks("/shop/report") == []

@@ -14,22 +14,24 @@ from tests.support.processes.node import child_environment
 from raftq import errors
 from raftq.cli.commands import SUBCOMMANDS
 from raftq.cli.invocation import open_client
+from raftq.cli.subcommands import task as task_commands
 from raftq.errors import ConnectionLost
 from raftq.wire.documents import FailedPart
 
 ALL_SUBCOMMANDS = [name for section in SUBCOMMANDS.values() for name in section]
+ALL_SUBCOMMANDS += [f"task {name}" for name in task_commands.command.entries]
 # Each costs more to import than all of --help may take, or drags in what does.
 HEAVY = ("asyncio", "aiohttp", "msgspec", "rich", "ssl", "http.client", "importlib.metadata")
 # Shows the help of all verbs, and after each of them says which modules there are.
 ALL_HELP = """
 import sys
 from raftq.cli.__main__ import main
-for words in [[], *([verb] for verb in sys.argv[1:])]:
+for words in [[], *(verb.split() for verb in sys.argv[1:])]:
     sys.argv[1:] = [*words, "--help"]
     try:
         main()
     except SystemExit:
-        print(*words or ["raftq"], *sys.modules, file=sys.stderr)
+        print("-".join(words) or "raftq", *sys.modules, file=sys.stderr)
 """
 
 
@@ -40,7 +42,10 @@ def test_help_imports_no_heavy_modules():
         env=child_environment(), capture_output=True, text=True, check=True, timeout=60,
     )  # fmt: skip
     lines = [line.split() for line in run.stderr.splitlines()]
-    assert [verb for verb, *_ in lines] == ["raftq", *ALL_SUBCOMMANDS]
+    assert [verb for verb, *_ in lines] == [
+        "raftq",
+        *(it.replace(" ", "-") for it in ALL_SUBCOMMANDS),
+    ]
     assert [(verb, name) for verb, *modules in lines for name in HEAVY if name in modules] == []
 
 
@@ -56,7 +61,7 @@ def test_cli_exits_quietly_on_ctrl_c_during_import(module, tmp_path):
 
 def test_cli_escapes_characters_terminal_cannot_encode():
     ran = subprocess.run(
-        [sys.executable, "-m", "raftq.cli", "put", "--help"],
+        [sys.executable, "-m", "raftq.cli", "task", "put", "--help"],
         env=child_environment({"PYTHONIOENCODING": "latin-1"}), capture_output=True, timeout=60, check=False,
     )  # fmt: skip
     assert (ran.returncode, ran.stderr) == (0, b"")
@@ -65,7 +70,7 @@ def test_cli_escapes_characters_terminal_cannot_encode():
 
 @pytest.mark.parametrize("verb", ALL_SUBCOMMANDS)
 def test_help_of_every_command_starts_with_examples(verb):
-    ran = invoke(RecordingClient(), verb, "--help")
+    ran = invoke(RecordingClient(), *verb.split(), "--help")
     assert ran.code == 0
     assert ran.out.startswith(f"Examples:\n  raftq {verb}") or "| raftq" in ran.out.splitlines()[1]
 
@@ -86,7 +91,7 @@ def test_help_lists_every_command_with_summary():
     out = invoke(RecordingClient(), "--help").out
     for section in SUBCOMMANDS.values():
         for name, entry in section.items():
-            assert any(
+            assert entry.is_hidden != any(
                 line.split()[:1] == [name] and entry.summary[:20] in line
                 for line in out.splitlines()
             )
@@ -99,7 +104,7 @@ def test_cli_without_command_shows_help():
 
 
 def test_unknown_command_suggests_nearest():
-    ran = invoke(RecordingClient(), "claims")
+    ran = invoke(RecordingClient(), "task", "claims")
     assert ran.code == 2
     assert "There is no command claims. Did you mean claim?" in ran.err
     assert ran.out == ""
@@ -109,6 +114,8 @@ def test_unknown_command_suggests_nearest():
     ("words", "verb"),
     [
         (("delete",), "rm"),
+        (("enqueue",), "task put"),
+        (("task", "ack"), "done"),
         (("status",), "cluster"),
         (("schedules", "delete"), "rm"),
         (("worker", "shop"), "work"),
@@ -126,10 +133,10 @@ def test_unknown_command_without_near_match_suggests_nothing():
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("put",),
-        ("put", "q", "1", "--nope"),
-        ("claim", "q", "--lease", "10x"),
-        ("tasks", "-o", "xml"),
+        ("task", "put"),
+        ("task", "put", "q", "1", "--nope"),
+        ("task", "claim", "q", "--lease", "10x"),
+        ("task", "list", "-o", "xml"),
     ],
 )
 def test_usage_error_is_one_line_with_help_hint(arguments):
@@ -137,8 +144,8 @@ def test_usage_error_is_one_line_with_help_hint(arguments):
     assert ran.code == 2
     assert ran.out == ""
     first, second = ran.err.splitlines()
-    assert first.startswith(f"raftq {arguments[0]}: ")
-    assert second == f"  next: raftq {arguments[0]} --help"
+    assert first.startswith(f"raftq task {arguments[1]}: ")
+    assert second == f"  next: raftq task {arguments[1]} --help"
 
 
 @pytest.mark.parametrize(
@@ -160,7 +167,7 @@ def test_usage_error_is_one_line_with_help_hint(arguments):
     ids=lambda value: getattr(value, "code", value),
 )
 def test_cli_error_prints_message_and_code_and_sets_exit_code(error, code):
-    ran = invoke(RecordingClient(tasks=error), "tasks", "q")
+    ran = invoke(RecordingClient(tasks=error), "task", "list", "q")
     assert ran.code == code
     assert ran.out == ""
     lines = ran.err.splitlines()
@@ -170,7 +177,7 @@ def test_cli_error_prints_message_and_code_and_sets_exit_code(error, code):
 
 def test_outcome_unknown_prints_key_for_retry():
     error = errors.OutcomeUnknown("who knows", idempotency_key="k.7")
-    ran = invoke(RecordingClient(modify=error), "put", "q", "1")
+    ran = invoke(RecordingClient(modify=error), "task", "put", "q", "1")
     assert ran.code == 7
     assert "--idempotency-key k.7" in ran.err
 
@@ -182,7 +189,7 @@ def test_conflict_lists_every_failed_part():
         FailedPart(part="delete", index=2, id="c", reason="claimed", claimant="bob", until=9),
     ]
     error = errors.DependencyError("a part does not hold", failed=failed)
-    ran = invoke(RecordingClient(modify=error), "done", "a@1", "b@1", "c@1")
+    ran = invoke(RecordingClient(modify=error), "task", "done", "a@1", "b@1", "c@1")
     assert ran.code == 3
     assert ran.err.startswith("raftq: nothing was changed\n")
     assert "delete a: it has changed and has version 4 now" in ran.err
@@ -191,14 +198,14 @@ def test_conflict_lists_every_failed_part():
 
 
 def test_internal_error_is_one_line_without_traceback():
-    ran = invoke(RecordingClient(tasks=KeyError("x")), "tasks", "q")
+    ran = invoke(RecordingClient(tasks=KeyError("x")), "task", "list", "q")
     assert ran.code == 1
     assert "Traceback" not in ran.err
     assert "RAFTQ_DEBUG=1" in ran.err
 
 
 def test_cli_exits_130_on_ctrl_c():
-    ran = invoke(RecordingClient(tasks=_interrupt), "tasks", "q")
+    ran = invoke(RecordingClient(tasks=_interrupt), "task", "list", "q")
     assert ran.code == 130
 
 
@@ -208,25 +215,25 @@ def _interrupt(*_args, **_kwargs):
 
 def test_cli_closes_client_on_error():
     client = RecordingClient(tasks=errors.Unavailable())
-    invoke(client, "tasks", "q")
+    invoke(client, "task", "list", "q")
     assert client.closed == 1
 
 
 def test_url_prefers_flag_then_environment_then_default():
     client = RecordingClient()
-    invoke(client, "tasks", "q")
-    invoke(client, "tasks", "q", env={"RAFTQ_URL": "http://a:1"})
-    invoke(client, "tasks", "q", "--url", "http://b:1", env={"RAFTQ_URL": "http://a:1"})
-    invoke(client, "--url", "http://c:1", "tasks", "q", env={"RAFTQ_URL": "http://a:1"})
+    invoke(client, "task", "list", "q")
+    invoke(client, "task", "list", "q", env={"RAFTQ_URL": "http://a:1"})
+    invoke(client, "task", "list", "q", "--url", "http://b:1", env={"RAFTQ_URL": "http://a:1"})
+    invoke(client, "--url", "http://c:1", "task", "list", "q", env={"RAFTQ_URL": "http://a:1"})
     urls = [url for url, _options in client.opened]
     assert urls == ["raftq://127.0.0.1:7979", "http://a:1", "http://b:1", "http://c:1"]
 
 
 def test_claimant_is_stable_per_user():
     client = RecordingClient(claim=[task()])
-    invoke(client, "claim", "q")
-    invoke(client, "done", "t1@1")
-    invoke(client, "done", "t1@1", "--claimant", "bob")
+    invoke(client, "task", "claim", "q")
+    invoke(client, "task", "done", "t1@1")
+    invoke(client, "task", "done", "t1@1", "--claimant", "bob")
     first, second, third = (options["claimant"] for _url, options in client.opened)
     assert first == second
     assert first.startswith("ada@")
@@ -235,7 +242,7 @@ def test_claimant_is_stable_per_user():
 
 def test_claimant_sanitizes_user_name():
     client = RecordingClient()
-    invoke(client, "tasks", "q", env={"USER": "ada of lovelace\n" + "x" * 80})
+    invoke(client, "task", "list", "q", env={"USER": "ada of lovelace\n" + "x" * 80})
     claimant = client.opened[0][1]["claimant"]
     assert claimant.startswith("ada_of_lovelace_x")
     assert len(claimant) == 64
@@ -243,14 +250,14 @@ def test_claimant_sanitizes_user_name():
 
 def test_timeout_option_is_passed_to_client():
     client = RecordingClient()
-    invoke(client, "tasks", "q", "--timeout", "1m")
+    invoke(client, "task", "list", "q", "--timeout", "1m")
     assert client.opened[0][1]["timeout"] == 60
     assert "unreachable_s" not in client.opened[0][1]  # who says how long is taken at the word
 
 
 def test_cli_fails_fast_when_unreachable_except_long_running_commands():
     client = RecordingClient()
-    invoke(client, "tasks", "q")
+    invoke(client, "task", "list", "q")
     assert client.opened[0][1]["unreachable_s"] == 2.0
     invoke(client, "tail", "--count", "1")
     assert all("unreachable_s" not in options for _, options in client.opened[1:])

@@ -22,7 +22,7 @@ def inserting(**answers) -> RecordingClient:
 
 def put(*arguments, stdin=b"", code=0):
     client = inserting()
-    ran = invoke(client, "put", "emails", *arguments, stdin=stdin)
+    ran = invoke(client, "task", "put", "emails", *arguments, stdin=stdin)
     assert ran.code == code, ran.err
     return [insert for call in client.asked("modify") for insert in call["inserts"]]
 
@@ -33,7 +33,7 @@ def test_cli_error_names_invalid_field():
         error.field = "lease_ms"
         raise error
 
-    ran = invoke(RecordingClient(claim=refuse), "claim", "emails", "--lease", "0s")
+    ran = invoke(RecordingClient(claim=refuse), "task", "claim", "emails", "--lease", "0s")
     assert ran.code == 2
     assert ran.err.splitlines()[0] == "raftq: Expected `int` >= 1 (field lease_ms)"
 
@@ -51,7 +51,7 @@ def test_cli_limit_error_says_how_to_raise_limit(limit_name, advice):
         error.limit_name = limit_name
         raise error
 
-    ran = invoke(RecordingClient(modify=refuse), "put", "emails", "1")
+    ran = invoke(RecordingClient(modify=refuse), "task", "put", "emails", "1")
     assert (ran.code, advice in ran.err) == (1, True)
 
 
@@ -77,7 +77,7 @@ def test_put_rejects_malformed_json(text):
 
 def test_put_rejects_too_deeply_nested_value():
     client = inserting()
-    ran = invoke(client, "put", "emails", stdin=b"[" * 100_000 + b"]" * 100_000)
+    ran = invoke(client, "task", "put", "emails", stdin=b"[" * 100_000 + b"]" * 100_000)
     assert ran.code == 2
     assert "The value is nested too deeply." in ran.err
     assert not client.asked("modify")
@@ -100,7 +100,7 @@ def test_put_skips_byte_order_mark():
 
 
 def test_put_rejects_non_utf8_argument():
-    ran = invoke(inserting(), "put", "emails", "\udcff")
+    ran = invoke(inserting(), "task", "put", "emails", "\udcff")
     assert (ran.code, ran.err) == (2, "raftq: an argument is not valid UTF-8\n")
 
 
@@ -135,30 +135,30 @@ def test_put_lines_inserts_each_non_empty_line():
 
 def test_put_lines_batches_by_count_and_bytes():
     client = inserting()
-    invoke(client, "put", "q", "--lines", stdin=b"1\n" * (MAX_BATCH_ITEMS + 1))
+    invoke(client, "task", "put", "q", "--lines", stdin=b"1\n" * (MAX_BATCH_ITEMS + 1))
     assert [len(call["inserts"]) for call in client.asked("modify")] == [MAX_BATCH_ITEMS, 1]
     client = inserting()
     half = b"x" * (MAX_BATCH_BYTES // 2 + 1)
-    invoke(client, "put", "q", "--lines", stdin=half + b"\n" + half)
+    invoke(client, "task", "put", "q", "--lines", stdin=half + b"\n" + half)
     assert [len(call["inserts"]) for call in client.asked("modify")] == [1, 1]
 
 
 def test_put_lines_uses_distinct_key_per_batch():
     client = inserting()
-    invoke(client, "put", "q", "--lines", "--idempotency-key", "k", stdin=b"1\n" * 501)
+    invoke(client, "task", "put", "q", "--lines", "--idempotency-key", "k", stdin=b"1\n" * 501)
     assert [call["idempotency_key"] for call in client.asked("modify")] == ["k", "k.1"]
 
 
 def test_put_prints_tasks_and_summary():
-    ran = invoke(inserting(), "put", "q", "1")
+    ran = invoke(inserting(), "task", "put", "q", "1")
     assert json.loads(ran.out)["id"] == "n0"
     assert ran.err == "1 task put\n"
-    assert invoke(inserting(), "put", "q", "1", "-o", "id", "-q") == (0, "n0\n", "")
+    assert invoke(inserting(), "task", "put", "q", "1", "-o", "id", "-q") == (0, "n0\n", "")
 
 
 def test_put_dry_run_is_forwarded_and_reported():
     client = inserting()
-    ran = invoke(client, "put", "q", "1", "--dry-run")
+    ran = invoke(client, "task", "put", "q", "1", "--dry-run")
     assert client.asked("modify")[0]["dry_run"] is True
     assert ran.err == "dry run, nothing was changed: 1 task would be put\n"
 
@@ -169,7 +169,7 @@ def test_put_dry_run_is_forwarded_and_reported():
 def test_claim_forwards_queues_lease_wait_and_limit():
     client = RecordingClient(claim=[task(value={"x": 1})])
     ran = invoke(
-        client, "claim", "a", "b", "--lease", "5m", "--wait", "30s", "--limit", "7",
+        client, "task", "claim", "a", "b", "--lease", "5m", "--wait", "30s", "--limit", "7",
         "--idempotency-key", "k",
     )  # fmt: skip
     assert client.calls[0] == (
@@ -182,22 +182,22 @@ def test_claim_forwards_queues_lease_wait_and_limit():
 
 
 def test_claim_exits_4_without_tasks():
-    assert invoke(RecordingClient(), "claim", "a") == (4, "", "no task could be claimed\n")
+    assert invoke(RecordingClient(), "task", "claim", "a") == (4, "", "no task could be claimed\n")
 
 
 def test_claim_dry_run_reports_ready_tasks_without_claiming():
     client = RecordingClient(queues=[queue("a", ready=3), queue("b", ready=9, paused=True)])
-    ran = invoke(client, "claim", "a", "b", "--limit", "5", "--dry-run")
+    ran = invoke(client, "task", "claim", "a", "b", "--limit", "5", "--dry-run")
     assert "3 tasks would be claimed" in ran.err
     assert client.asked("claim") == []
-    assert invoke(RecordingClient(), "claim", "a", "--dry-run").code == 4
+    assert invoke(RecordingClient(), "task", "claim", "a", "--dry-run").code == 4
 
 
 def test_renew_looks_up_omitted_versions():
     client = RecordingClient(
         tasks=[task("a", 4)], renew=Renewed(renewed=[task("a", 5), task("b", 3)], lost=[])
     )
-    ran = invoke(client, "renew", "a", "b@2", "--lease", "1m")
+    ran = invoke(client, "task", "renew", "a", "b@2", "--lease", "1m")
     name, arguments, options = client.calls[-1]
     assert (name, arguments) == ("renew", ([Target("a", 4), Target("b", 2)],))
     assert options["lease"] == 60
@@ -206,21 +206,21 @@ def test_renew_looks_up_omitted_versions():
 
 def test_renew_names_lost_task_and_exits_3():
     lost = [Lost(id="b", reason="version")]
-    ran = invoke(RecordingClient(renew=Renewed(renewed=[], lost=lost)), "renew", "b@2")
+    ran = invoke(RecordingClient(renew=Renewed(renewed=[], lost=lost)), "task", "renew", "b@2")
     assert ran.code == 3
     assert "b is lost: its version has changed" in ran.err
 
 
 def test_renew_fails_if_response_omits_task():
     client = RecordingClient(renew=Renewed(renewed=[task("a", 5)], lost=[]))
-    ran = invoke(client, "renew", "a@4", "b@2")
+    ran = invoke(client, "task", "renew", "a@4", "b@2")
     assert ran.code == 1
     assert "b was not renewed" in ran.err
 
 
 def test_renew_dry_run_only_checks_versions():
     client = RecordingClient()
-    invoke(client, "renew", "b@2", "--dry-run")
+    invoke(client, "task", "renew", "b@2", "--dry-run")
     assert client.asked("renew") == []
     assert client.asked("modify") == [{"depends": [Target("b", 2)], "dry_run": True}]
 
@@ -230,44 +230,46 @@ def test_renew_dry_run_only_checks_versions():
 
 def test_done_deletes_at_given_versions():
     client = RecordingClient()
-    ran = invoke(client, "done", "a@1", "x@y@22")
+    ran = invoke(client, "task", "done", "a@1", "x@y@22")
     assert client.asked("modify")[0]["deletes"] == [Delete("a", 1), Delete("x@y", 22)]
     assert ran.err == "2 tasks done\n"
 
 
 def test_done_accepts_claim_output():
-    claimed = invoke(RecordingClient(claim=[task("a", 3), task("b", 5)]), "claim", "q").out
+    claimed = invoke(RecordingClient(claim=[task("a", 3), task("b", 5)]), "task", "claim", "q").out
     client = RecordingClient()
-    assert invoke(client, "done", "-", stdin=claimed).code == 0
+    assert invoke(client, "task", "done", "-", stdin=claimed).code == 0
     assert client.asked("modify")[0]["deletes"] == [Delete("a", 3), Delete("b", 5)]
 
 
 def test_done_accepts_plain_ids_on_stdin():
     client = RecordingClient(tasks=[task("a", 3)])
-    invoke(client, "done", "-", stdin="a\n\nb@9\n")
+    invoke(client, "task", "done", "-", stdin="a\n\nb@9\n")
     assert client.asked("modify")[0]["deletes"] == [Delete("a", 3), Delete("b", 9)]
 
 
 @pytest.mark.parametrize("line", ['{"id": ', '{"version": 1}', "{}"])
 def test_done_rejects_invalid_line_by_number(line):
-    ran = invoke(RecordingClient(), "done", "-", stdin=f"a@1\n{line}\n")
+    ran = invoke(RecordingClient(), "task", "done", "-", stdin=f"a@1\n{line}\n")
     assert ran.code == 2
     assert "Line 2 of stdin" in ran.err
 
 
 def test_done_without_tasks_is_usage_error():
-    assert invoke(RecordingClient(), "done", "-", stdin="").code == 2
+    assert invoke(RecordingClient(), "task", "done", "-", stdin="").code == 2
 
 
-@pytest.mark.parametrize("verb", ["done", "fail", "release", "renew", "rm", "get"])
+@pytest.mark.parametrize(
+    "verb", ["task done", "task fail", "task release", "task renew", "rm", "get"]
+)
 def test_task_commands_name_missing_task_and_exit_4(verb):
-    ran = invoke(RecordingClient(tasks=[]), verb, "ghost")
+    ran = invoke(RecordingClient(tasks=[]), *verb.split(), "ghost")
     assert ran.code == 4
     assert "ghost" in ran.err
 
 
 def test_done_exits_3_on_stale_version():
-    ran = invoke(RecordingClient(modify=DependencyError("no")), "done", "a@1")
+    ran = invoke(RecordingClient(modify=DependencyError("no")), "task", "done", "a@1")
     assert ran.code == 3
 
 
@@ -279,23 +281,27 @@ def change_of(*arguments, listed):
 
 
 def test_fail_dead_letters_with_error():
-    change = change_of("fail", "t1", "--err", "no mailbox", listed=task(version=4, attempt=2))
+    change = change_of(
+        "task", "fail", "t1", "--err", "no mailbox", listed=task(version=4, attempt=2)
+    )
     assert (change.id, change.version) == ("t1", 4)
     assert (change.queue, change.err, change.delay_ms) == ("emails/err", "no mailbox", 0)
     assert change.attempt is None
 
 
 def test_fail_keeps_task_already_in_dead_letter_queue():
-    assert change_of("fail", "t1", listed=task(queue="emails/err")).queue == "emails/err"
+    assert change_of("task", "fail", "t1", listed=task(queue="emails/err")).queue == "emails/err"
 
 
 def test_fail_retry_in_delays_and_counts_attempt():
-    change = change_of("fail", "t1", "--retry-in", "5m", "--err", "busy", listed=task(attempt=2))
+    change = change_of(
+        "task", "fail", "t1", "--retry-in", "5m", "--err", "busy", listed=task(attempt=2)
+    )
     assert (change.queue, change.delay_ms, change.attempt) == (None, 300_000, 3)
 
 
 def test_release_counts_no_attempt():
-    change = change_of("release", "t1@9", "--delay", "1m", listed=task(version=10))
+    change = change_of("task", "release", "t1@9", "--delay", "1m", listed=task(version=10))
     assert (change.version, change.delay_ms, change.attempt, change.err) == (9, 60_000, None, None)
 
 
@@ -386,7 +392,7 @@ def test_modify_sends_every_part_of_document():
     }  # fmt: skip
     modified = Modified(inserted=[task("n"), task("o")], changed=[task("x", 3), task("y", 4)])
     client = RecordingClient(change=modified)
-    ran = invoke(client, "modify", "-", stdin=json.dumps(document))
+    ran = invoke(client, "task", "modify", "-", stdin=json.dumps(document))
     assert ran.code == 0, ran.err
     _verb, request, _reply_type, key, _check = client.calls[0][1]
     assert json.loads(encode(request, "json")) == document
@@ -404,23 +410,23 @@ def test_modify_sends_every_part_of_document():
 )  # fmt: skip
 def test_modify_rejects_invalid_document(document, words):
     client = RecordingClient()
-    ran = invoke(client, "modify", "-", stdin=document)
+    ran = invoke(client, "task", "modify", "-", stdin=document)
     assert ran.code == 2
     assert words in ran.err
     assert client.calls == []
 
 
-def test_peek_shows_values_without_claiming():
+def test_task_list_shows_values_without_claiming():
     client = RecordingClient(tasks=[task(value="v")])
-    ran = invoke(client, "peek", "emails", "--limit", "3")
-    assert client.calls[0] == ("tasks", (), {"queue": "emails", "limit": 3})
+    ran = invoke(client, "task", "list", "--values", "emails", "--limit", "3")
+    assert [name for name, *_ in client.calls] == ["tasks"]
     assert json.loads(ran.out)["value"] == "v"
 
 
-@pytest.mark.parametrize("verb", ["get", "tasks"])
+@pytest.mark.parametrize("verb", ["get", "task list"])
 def test_task_json_includes_dependencies_and_expiry(verb):
     blocked = task("t1", after=("t0",), expires_ms=60_000)
-    ran = invoke(RecordingClient(tasks=[blocked]), verb, "t1", "-o", "json")
+    ran = invoke(RecordingClient(tasks=[blocked]), *verb.split(), "t1", "-o", "json")
     assert '"after": [' in ran.out
     assert '"t0"' in ran.out
     assert '"expires_ms": 60000' in ran.out
@@ -430,11 +436,11 @@ def test_truncated_list_reports_total_in_every_format():
     listed = [task(f"t{n}") for n in range(2)]
     for output in ("table", "jsonl"):
         client = RecordingClient(tasks=listed, queues=[queue(tasks=501)])
-        ran = invoke(client, "tasks", "emails", "--limit", "2", "-o", output)
+        ran = invoke(client, "task", "list", "emails", "--limit", "2", "-o", output)
         assert ran.err == "2 of 501 tasks; --limit N shows more\n"
 
 
-@pytest.mark.parametrize("verb", ["tasks", "peek"])
+@pytest.mark.parametrize("verb", ["task list"])
 @pytest.mark.parametrize(
     ("name", "said"),
     [
@@ -450,14 +456,14 @@ def test_truncated_list_reports_total_in_every_format():
 def test_empty_list_reports_unknown_queue(verb, name, said):
     finished = queue("/shop/mail/done/gc=0")
     client = RecordingClient(tasks=[], queues=[finished], settings=[], workers=[])
-    ran = invoke(client, verb, name)
+    ran = invoke(client, *verb.split(), name)
     assert (ran.code, ran.err) == (0, said)
 
 
 def test_tasks_requires_queue_or_ids():
     client = RecordingClient()
-    assert invoke(client, "tasks").code == 2
-    invoke(client, "tasks", "--id", "a", "--id", "b", "--claimant", "bob")
+    assert invoke(client, "task", "list").code == 2
+    invoke(client, "task", "list", "--id", "a", "--id", "b", "--claimant", "bob")
     assert client.calls == [
         ("tasks", (), {"queue": "", "claimant": "bob", "id": ["a", "b"], "key": "", "limit": 100, "omit_values": True})
     ]  # fmt: skip
@@ -465,7 +471,7 @@ def test_tasks_requires_queue_or_ids():
 
 @pytest.mark.parametrize("line", ['{"id": 5}', '{"id": "a", "version": "1"}'])
 def test_done_rejects_wrongly_typed_target_by_line(line):
-    ran = invoke(RecordingClient(), "done", "-", stdin=line)
+    ran = invoke(RecordingClient(), "task", "done", "-", stdin=line)
     assert (ran.code, "Line 1 of stdin" in ran.err) == (2, True)
 
 

@@ -155,7 +155,7 @@ def test_move_with_force_takes_the_journal_along(shop):
             "/shop/new",
             True,
         )
-        assert invoke(Opened(jobs.queue), "done", handle.id, "--force").code == 0
+        assert invoke(Opened(jobs.queue), "task", "done", handle.id, "--force").code == 0
 
 
 def test_send_refuses_plain_job(shop):

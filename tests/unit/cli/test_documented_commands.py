@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
+from raftq.cli.commands import LazyGroup
 from raftq.cli.main import root
 from raftq_cluster.process.cli import raftqd
 
@@ -100,3 +101,33 @@ def test_advised_commands_exist() -> None:
     }
     assert len(lines) > 100
     assert {line: unknown for line in lines if (unknown := unknown_words(line))} == {}
+
+
+# In quotes, in backticks, as the first word of a shell command, or after a colon. Elsewhere, "raftq" begins a sentence.
+MENTION = re.compile(
+    r"(?:(?<!\w)[`'\"]|^ {4}|[|$] |\w: )raftq ([a-z][a-z-]*(?: [a-z][a-z-]*)?)", re.MULTILINE
+)
+MENTIONING = (
+    "README.md", "docs/**/*.md", "docs/examples/**/*.*[ys]", "client/raftq/**/*.py", "cluster/raftq_cluster/**/*.py",
+    "cluster/raftq_cluster/**/*.js", "c*/raftq*/**/*.md", "deploy/**/*.y*ml", "scripts/**/*.py", "scripts/*.d/*",
+)  # fmt: skip
+# Sentences, the node's ready line, and the messages between nodes.
+PROSE = {
+    "has", "queue", "loses", "private", "needs", "cannot", "ready", "hello", "challenge", "welcome", "refusal",
+}  # fmt: skip
+
+
+def is_command(words: str) -> bool:
+    name, _, second = words.partition(" ")
+    command = root.get_command(click.Context(root), name)
+    if isinstance(command, LazyGroup) and second:
+        return second in command.entries
+    return command is not None
+
+
+def test_mentioned_commands_exist() -> None:
+    paths = [path for pattern in MENTIONING for path in ROOT.glob(pattern) if path.is_file()]
+    mentions = {it: path.name for path in paths for it in MENTION.findall(path.read_text("utf-8"))}
+    assert {"task put", "requeue"} <= mentions.keys()
+    unknown = {it: name for it, name in mentions.items() if not is_command(it)}
+    assert {it: name for it, name in unknown.items() if it.split()[0] not in PROSE} == {}

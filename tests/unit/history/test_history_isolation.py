@@ -128,7 +128,7 @@ async def test_record_truncates_headers_and_parents() -> None:
         await client.delete(*await client.claim("q"))
         (record,) = (await client.search_history()).records
         with pytest.raises(InvalidRequest, match="headers were not recorded"):
-            await client.run_again(record.id)
+            await client.rerun(record.id)
     await node.service.stop()
     assert (record.headers, record.truncated) == ({"trace": "t"}, ("headers",))
     assert 0 < len(record.parents[0]) < MAX_FIELD_BYTES

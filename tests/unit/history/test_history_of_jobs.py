@@ -129,7 +129,7 @@ def test_history_has_a_record_for_each_use_of_a_key() -> None:
     assert (cancelled.key, cancelled.reason) == ("other", "on request")
 
 
-def test_run_again_keeps_time_zones_and_refuses_job_among_arguments() -> None:
+def test_rerun_keeps_time_zones_and_refuses_job_among_arguments() -> None:
     app, zones = raftq.App("/shop"), []
 
     @app.job
@@ -148,10 +148,10 @@ def test_run_again_keeps_time_zones_and_refuses_job_among_arguments() -> None:
         remind.enqueue(datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")))
         second.enqueue(first.enqueue())
         jobs.advance()
-        app.client.run_again(records_of(app, queue=remind.queue)[0].id)
+        app.client.rerun(records_of(app, queue=remind.queue)[0].id)
         jobs.advance()
         with pytest.raises(raftq.InvalidRequest, match="include other jobs"):
-            app.client.run_again(records_of(app, queue=second.queue)[0].id)
+            app.client.rerun(records_of(app, queue=second.queue)[0].id)
     assert zones == [ZoneInfo("Europe/Berlin")] * 2
 
 

@@ -241,13 +241,15 @@ def test_batch_over_queue_capacity_raises_too_large(jobs: InMemoryApp) -> None:
         enqueue(6)
 
 
-@pytest.mark.parametrize(("rerun", "expected"), [(False, "036"), (True, "258")])
+@pytest.mark.parametrize(("replace", "expected"), [(False, "036"), (True, "258")])
 def test_batch_sends_repeated_keys_in_one_request(
-    jobs: InMemoryApp, rerun: bool, expected: str
+    jobs: InMemoryApp, replace: bool, expected: str
 ) -> None:
     def enqueue_all() -> list[Job[None]]:
         with app.batch():
-            return [note.options(key=f"k{n // 3}", rerun=rerun).enqueue(str(n)) for n in range(9)]
+            return [
+                note.options(key=f"k{n // 3}", replace=replace).enqueue(str(n)) for n in range(9)
+            ]
 
     app.client.configure(note.queue, max_tasks=2)
     with pytest.raises(TooLarge):
@@ -282,16 +284,18 @@ def test_batch_stays_atomic_if_dependency_is_duplicate(jobs: InMemoryApp) -> Non
     assert [job.id for job in app.jobs()] == [existing.id]
 
 
-def test_batch_orders_rerun_between_its_dependencies_and_dependents(jobs: InMemoryApp) -> None:
+def test_batch_orders_replacement_between_its_dependencies_and_dependents(
+    jobs: InMemoryApp,
+) -> None:
     with app.batch():
         note.options(after=[note.options(key="a").enqueue("replaced")]).enqueue("3")
-        note.options(key="a", rerun=True, after=[note.enqueue("1")]).enqueue("2")
+        note.options(key="a", replace=True, after=[note.enqueue("1")]).enqueue("2")
     jobs.advance()
     assert runs == ["1", "2", "3"]
 
 
-def test_batch_refuses_rerun_that_waits_for_job_that_it_replaces(jobs: InMemoryApp) -> None:
+def test_batch_refuses_replacement_that_waits_for_job_that_it_replaces(jobs: InMemoryApp) -> None:
     with app.batch():
         dependent = note.options(after=[note.options(key="a").enqueue("1")]).enqueue("2")
         with pytest.raises(ValueError, match="cannot wait for the job that it replaces"):
-            note.options(key="a", rerun=True, after=[dependent]).enqueue("3")
+            note.options(key="a", replace=True, after=[dependent]).enqueue("3")

@@ -102,7 +102,7 @@ async def test_cancelled_job_does_not_run_after_worker_crash(app, client, clock)
 
 
 @pytest.mark.asyncio
-async def test_rerun_runs_once_more_after_current_run(app, client):
+async def test_replacement_runs_once_more_after_current_run(app, client):
     index = Index()
 
     @app.job
@@ -110,7 +110,7 @@ async def test_rerun_runs_once_more_after_current_run(app, client):
         index.run(page)
 
     async with serving(worker := app.worker(client=client, concurrency=4)):
-        save = reindex.options(key="7", rerun=True).aenqueue
+        save = reindex.options(key="7", replace=True).aenqueue
         await save("old")
         await until(lambda: index.began)
         assert not (await reindex.options(key="7").aenqueue("dropped")).is_new
@@ -126,7 +126,7 @@ async def test_rerun_runs_once_more_after_current_run(app, client):
 
 
 @pytest.mark.asyncio
-async def test_rerun_uses_latest_arguments_after_crash(app, client, clock):
+async def test_replacement_uses_latest_arguments_after_crash(app, client, clock):
     index = Index()
     index.gates[0].set()
 
@@ -134,7 +134,7 @@ async def test_rerun_uses_latest_arguments_after_crash(app, client, clock):
     def reindex(page: str) -> None:
         index.run(page)
 
-    save = reindex.options(key="7", rerun=True).aenqueue
+    save = reindex.options(key="7", replace=True).aenqueue
     await save("old")
     async with bridge_of(app_state(app).nodes).open_async() as dead:
         await dead.claim("/shop/reindex")
@@ -169,7 +169,7 @@ async def test_enqueue_during_cancellation_runs_job_afterwards(app, client):
 
 
 @pytest.mark.asyncio
-async def test_rerun_starts_immediately_when_current_run_fails(app, client):
+async def test_replacement_starts_immediately_when_current_run_fails(app, client):
     index = Index()
 
     @app.job(attempts=1)
@@ -179,7 +179,7 @@ async def test_rerun_starts_immediately_when_current_run_fails(app, client):
             raise ValueError("no such page")
 
     async with serving(worker := app.worker(client=client)):
-        save = reindex.options(key="7", rerun=True).aenqueue
+        save = reindex.options(key="7", replace=True).aenqueue
         await save(1)
         await until(lambda: index.began)
         await save(2)
@@ -200,7 +200,7 @@ async def test_progress_does_not_overwrite_concurrent_change(app, client, clock)
         raftq.current_job().progress = "done"
 
     async with serving(worker := app.worker(client=client)):
-        save = reindex.options(key="7", rerun=True).aenqueue
+        save = reindex.options(key="7", replace=True).aenqueue
         await save("old")
         await until(lambda: index.began)
         await clock.advance(2_000)
@@ -212,7 +212,7 @@ async def test_progress_does_not_overwrite_concurrent_change(app, client, clock)
         assert index.ended == ["old", "new"]
 
 
-def test_rerun_requires_key_worker_and_own_request(app):
+def test_replacement_requires_key_worker_and_own_request(app):
     @app.job
     def reindex(page: str) -> None: ...
 
@@ -220,11 +220,11 @@ def test_rerun_requires_key_worker_and_own_request(app):
     def approve(page: str) -> None: ...
 
     with pytest.raises(ValueError, match="key="):
-        reindex.options(rerun=True).enqueue("a")
+        reindex.options(replace=True).enqueue("a")
     with pytest.raises(ValueError, match="external job"):
-        approve.options(key="a", rerun=True).enqueue("a")
+        approve.options(key="a", replace=True).enqueue("a")
     with pytest.raises(ValueError, match="connection="):
-        reindex.options(key="a", rerun=True, connection=object()).enqueue("a")
+        reindex.options(key="a", replace=True, connection=object()).enqueue("a")
 
 
 @pytest.mark.asyncio

@@ -62,7 +62,7 @@ def test_follow_up_with_same_key_runs_once_for_all_parents(jobs: InMemoryApp) ->
     assert sorted(runs) == ["change ada"] * 3 + ["index ada"]
 
 
-def test_follow_up_reruns_permanently_failed_job_with_its_key(jobs: InMemoryApp) -> None:
+def test_follow_up_replaces_permanently_failed_job_with_its_key(jobs: InMemoryApp) -> None:
     for _ in range(2):
         change.enqueue("odd")
         jobs.advance("1h")

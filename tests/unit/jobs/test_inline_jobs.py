@@ -184,7 +184,7 @@ def test_inline_runs_jobs_across_apps() -> None:
         assert publish.job("cat").result() == "small cat"
 
 
-def test_inline_job_can_be_cancelled_or_rerun_while_running() -> None:
+def test_inline_job_can_be_cancelled_or_replaced_while_running() -> None:
     app, began = App("/shop"), list[int]()
 
     @app.job(keep="1h")
@@ -193,7 +193,7 @@ def test_inline_job_can_be_cancelled_or_rerun_while_running() -> None:
         if page < 100:
             current_job().then(reindex, 100 * page)
         if page == 1:
-            reindex.options(key="a", rerun=True).enqueue(2)
+            reindex.options(key="a", replace=True).enqueue(2)
         if page == 2:
             reindex.job("a").cancel()
 

@@ -78,28 +78,28 @@ def test_duplicate_keeps_backoff_and_attempts(jobs):
     assert (runs, job.status().attempt) == (["call"], 1)
 
 
-def test_argument_keeps_its_result_after_rerun(jobs):
+def test_argument_keeps_its_result_after_replacement(jobs):
     january = do.options(key="7").enqueue("january")
     published = publish.options(delay="1h").enqueue(january)
     jobs.advance()
-    february = do.options(key="7", rerun=True).enqueue("february")
+    february = do.options(key="7", replace=True).enqueue("february")
     jobs.advance("2h")
     assert (published.result(), do.job("7").result()) == ("january", "february")
     assert february.id != january.id
 
 
-def test_rerun_ends_with_latest_arguments_across_retries(jobs):
+def test_replacement_ends_with_latest_arguments_across_retries(jobs):
     failing.add("old")
-    do.options(key="a", rerun=True).enqueue("old")
+    do.options(key="a", replace=True).enqueue("old")
     jobs.advance()
-    do.options(key="a", rerun=True).enqueue("new")
+    do.options(key="a", replace=True).enqueue("new")
     jobs.advance("1h")
     assert runs == ["old", "new"]
 
 
-def test_rerun_with_delay_debounces(jobs):
+def test_replacement_with_delay_debounces(jobs):
     for number in range(3):
-        do.options(key="a", rerun=True, delay="30s").enqueue(str(number))
+        do.options(key="a", replace=True, delay="30s").enqueue(str(number))
         jobs.advance("20s")
     assert runs == []
     jobs.advance("10s")

@@ -118,7 +118,7 @@ class Episode:
 
     async def enqueue(self) -> None:
         pick, model = self.random.choice, self.model
-        key, action = pick("abcd"), pick(("enqueue", "enqueue", "rerun"))
+        key, action = pick("abcd"), pick(("enqueue", "enqueue", "replace"))
         cyclic = model.with_dependents(key)
         others = [job for job in model.jobs if job.state != GONE and job not in cyclic]
         new = ModelJob(
@@ -147,7 +147,7 @@ class Episode:
         parents, after = (handles, []) if new.needs == "result" else ([], handles)
         function = self.step.options(
             key=new.key,
-            rerun=action == "rerun",
+            replace=action == "replace",
             after=after,
             after_any_end=new.needs == "end",
             delay=new.delay_ms / 1_000,

@@ -97,6 +97,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         "namespace": namespace,
         "DocDepend.id": id_,
         "Post.id": id_,
+        "TriggerScheduleRequest.id": f"{id_}s",
         **dict.fromkeys(("Append.id", "Emit.id"), f"{id_}b"),
         "Emit.offset": 0,
         "position": 0,
@@ -170,9 +171,7 @@ async def write(service: Any, name: str, number: str, text: bytes) -> bool:
     try:
         if name in STORED_FORMS:
             await prepare(service, known, {name: value})
-        if suffix := {"fork_workflow": "/err", "run_again": "/done/gc=0"}.get(
-            name
-        ):  # it must be over
+        if suffix := {"fork_workflow": "/err", "rerun": "/done/gc=0"}.get(name):  # it must be over
             change = {
                 "id": known["id"],
                 "version": 1,
@@ -180,6 +179,10 @@ async def write(service: Any, name: str, number: str, text: bytes) -> bool:
                 "delay_ms": 0,
             }
             await ask(service, "modify", {"claimant": "worker", "changes": [change]})
+        if name == "trigger_schedule":
+            job = {"queue": known["queue"], "schedule": "1h"}
+            schedule = {"queue": "/blog/schedules", "id": f"{known['id']}s", "value": job}
+            await ask(service, "modify", {"inserts": [schedule]})
         if name in VERBS:
             await ask(service, name, Raw(bytes(value).replace(b'"wait_ms":300000', b'"wait_ms":1')))
     except Refusal as refusal:

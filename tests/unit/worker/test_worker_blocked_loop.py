@@ -43,7 +43,7 @@ def test_handler_blocking_loop_beyond_lease_runs_once(caplog):
     assert "a handler blocks the event loop" in caplog.text
 
 
-def test_rerun_requested_while_job_blocks_loop_runs_afterwards():
+def test_replacement_requested_while_job_blocks_loop_runs_afterwards():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     app, runs = App("/shop", queue.client()), list[int]()
@@ -53,8 +53,8 @@ def test_rerun_requested_while_job_blocks_loop_runs_afterwards():
         runs.append(page)
         if page == 1:
             (task,) = client.tasks(reindex.queue)
-            rerun = Insert(reindex.queue, {"page": 2}, key="k", if_key_exists="replace")
-            client.modify(inserts=[rerun])
+            replacement = Insert(reindex.queue, {"page": 2}, key="k", if_key_exists="replace")
+            client.modify(inserts=[replacement])
             changed = client.task(task.id)
             clock.jump(LEASE_MS * 3 // 4)
             while client.task(task.id).version == changed.version:

@@ -80,7 +80,7 @@ async def test_commit_is_retried_while_cluster_is_unavailable(client, other, clo
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_commit_into_full_queue_reruns_task_without_counting_failure(client, other, clock):
+async def test_commit_into_full_queue_releases_task_without_counting_failure(client, other, clock):
     await other.configure("out", max_tasks=1)
     first = await other.put("out")
     await other.put("q", 1, id="t")

@@ -79,10 +79,10 @@ class Shop:
     def noting_job(self):
         return self.in_job(lambda: self.note(raftq.current_job().id))
 
-    def run_again(self):
+    def rerun(self):
         job = self.noting_job()
         self.seen.clear()
-        self.app.client.run_again(job.id)
+        self.app.client.rerun(job.id)
 
     def schedule(self):
         self.app.job(name="tick", schedule="1h")(lambda: self.note(raftq.current_job().id))
@@ -101,7 +101,7 @@ class Shop:
             "`flow.restart`": self.restart,
             "`raftq fork`": self.fork,
             "`raftq requeue`": lambda: self.after_failure(self.noting_job, raftq.Job.requeue),
-            "`run_again`": self.run_again,
+            "`rerun`": self.rerun,
             "`schedule`": self.schedule,
         }[way]()
         self.jobs.advance()

@@ -70,7 +70,7 @@ TABLE = [
     ("@app.job", "expires", "1h", WAYS["@app.job"], lambda case: case.is_step or case.task().expires_ms),
     ("@app.job", "keep", "2h", WAYS["@app.job"], lambda case: case.is_step or case.task().keep_ms == 7_200_000),
     ("options", "key", "k", ENQUEUES - {"flow.map"}, is_stored("key", "k")),
-    ("options", "rerun", True, {"enqueue", "batch", "then"}, lambda case: case.runs),
+    ("options", "replace", True, {"enqueue", "batch", "then"}, lambda case: case.runs),
     ("options", "delay", "1h", ENQUEUES, is_stored("state", "scheduled")),
     ("options", "at", NOW.replace(year=2031), ENQUEUES, is_stored("state", "scheduled")),
     ("options", "after", None, ENQUEUES, is_stored("state", "blocked")),
@@ -120,7 +120,7 @@ class Case:
             defaults["schedule"] = "1 9 * * *" if self._name == "timezone" else "1 0 * * *"
         work = self.app.job(name="work", **defaults | own)(self._work)
         options = self._options["options"]
-        if self._name == "rerun":
+        if self._name == "replace":
             work.options(key="k", delay="1h").enqueue()
             options["key"] = "k"
         if self._name.startswith("after"):

@@ -398,7 +398,7 @@ def test_stream_by_key_refuses_cursor_of_earlier_run(app, jobs):
     cursor = next(count.job("k").stream()).cursor
     for handle in (first, count.job("k")):
         assert [it.value for it in handle.stream(cursor)] == [1, None]
-    count.options(key="k", rerun=True).enqueue(3)
+    count.options(key="k", replace=True).enqueue(3)
     jobs.advance()
     for old in (cursor, 1):
         with pytest.raises(raftq.InvalidRequest, match="cursor"):
@@ -439,7 +439,7 @@ async def test_result_by_key_returns_result_of_run_that_it_waits_for(app):
         await began.wait()
         handle = build.job("k")
         waiting = asyncio.create_task(handle.aresult())
-        await build.options(key="k", rerun=True).aenqueue(2)
+        await build.options(key="k", replace=True).aenqueue(2)
         await build.job("k").astatus()  # by now, the first request of ``waiting`` has its response
         may_end.set()
         await working

@@ -1,4 +1,4 @@
-"""Workflows under ``max_running``, and reruns of a workflow's key."""
+"""Workflows under ``max_running``, and replacements of a workflow's key."""
 
 from collections.abc import Callable
 from typing import Any
@@ -74,14 +74,14 @@ def test_failed_workflows_do_not_block_their_group(jobs, order, log):
 
 
 @pytest.mark.parametrize("has_failed_before", [True, False])
-def test_rerun_of_workflow_that_fails_runs(app, jobs, order, log, has_failed_before):
+def test_replacement_of_workflow_that_fails_runs(app, jobs, order, log, has_failed_before):
     workflow = order()
     bad = workflow.options(key="7").enqueue("bad")
     jobs.advance("1s")
     if has_failed_before:
         bad.send("approved", False)
         jobs.advance("1s")
-    good = workflow.options(key="7", rerun=True).enqueue("good")
+    good = workflow.options(key="7", replace=True).enqueue("good")
     assert good.is_new
     assert app.find(good.id).status().error == ""
     if not has_failed_before:
@@ -97,11 +97,11 @@ def test_rerun_of_workflow_that_fails_runs(app, jobs, order, log, has_failed_bef
         workflow.job(id=bad.id).fork(1)
 
 
-def test_rerun_waits_for_replaced_workflow_whose_undo_has_failed(app, jobs, order, log):
+def test_replacement_waits_for_replaced_workflow_whose_undo_has_failed(app, jobs, order, log):
     workflow = order()
     bad = workflow.job(id=workflow.options(key="7").enqueue("bad").id)
     jobs.advance("1s")
-    good = workflow.options(key="7", rerun=True).enqueue("good")
+    good = workflow.options(key="7", replace=True).enqueue("good")
     log.append("bank is down")
     bad.send("approved", False)
     jobs.advance("1d")

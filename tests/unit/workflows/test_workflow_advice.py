@@ -96,7 +96,7 @@ def test_advised_command_repairs_the_workflow(app, jobs, failure, source):
     assert len(order.list(state="finished")) == 1
 
 
-@pytest.mark.parametrize("command", ["fail ID", "rm ID", "done ID"])
+@pytest.mark.parametrize("command", ["task fail ID", "rm ID", "task done ID"])
 def test_advised_command_removes_a_protected_workflow(app, jobs, command):
     @app.workflow
     async def order(flow: raftq.AsyncFlow) -> None:

@@ -92,7 +92,7 @@ def test_fork_tells_how_to_find_the_mismatch_of_a_waiting_workflow(app, jobs, lo
     deploy(app, release(log, good))
     with pytest.raises(raftq.InvalidRequest, match="has not ended") as refused:
         handle.fork(1)
-    raftq_command(jobs, re.findall(r"raftq release \w+", str(refused.value))[0])
+    raftq_command(jobs, re.findall(r"raftq task release \w+", str(refused.value))[0])
     jobs.advance()
     assert handle.fork(1).update(approve) == "during"
 

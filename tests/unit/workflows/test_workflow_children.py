@@ -380,9 +380,9 @@ def test_workflow_runs_from_batch_schedule_and_follow_up(app, log):
         with app.batch():
             handles = [report.options(key="7").enqueue("batch") for _ in range(2)]
             before.enqueue()
-            report.options(key="8", rerun=True).enqueue("rerun")
+            report.options(key="8", replace=True).enqueue("replace")
         jobs.advance("1h")
-        assert sorted(log) == ["batch", "rerun", "schedule", "then"]
+        assert sorted(log) == ["batch", "replace", "schedule", "then"]
         assert handles[1].read().state == "finished"
         assert {type(job) for job in app.jobs()} == {raftq.WorkflowHandle}
 

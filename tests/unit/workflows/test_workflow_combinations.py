@@ -94,7 +94,7 @@ def test_restart_carries_more_signals_than_one_entry_holds(app, jobs):
     assert handle.result() == list("abcdef")
 
 
-def test_fork_does_not_repeat_the_rerun_of_its_original(app, jobs, log):
+def test_fork_does_not_repeat_the_replacement_of_its_original(app, jobs, log):
     @app.workflow
     def sync(flow, number: int) -> None:
         flow.sleep("1h")
@@ -102,7 +102,7 @@ def test_fork_does_not_repeat_the_rerun_of_its_original(app, jobs, log):
 
     handle = sync.options(key="k").enqueue(1)
     jobs.advance("1m")
-    sync.options(key="k", rerun=True).enqueue(2)
+    sync.options(key="k", replace=True).enqueue(2)
     jobs.advance("3h")
     app.client.modify(deletes=app.client.tasks(sync.queue, key="k"))
     handle.fork(step=2)
@@ -111,7 +111,7 @@ def test_fork_does_not_repeat_the_rerun_of_its_original(app, jobs, log):
 
 
 @pytest.mark.parametrize(("is_paused", "state"), [(False, "finished"), (True, "cancelled")])
-def test_rerun_expires_from_the_time_at_which_it_is_enqueued(app, jobs, is_paused, state):
+def test_replacement_expires_from_the_time_at_which_it_is_enqueued(app, jobs, is_paused, state):
     @app.workflow(expires="10m")
     def sync(flow, number: int) -> None:
         flow.sleep("1h")
@@ -120,7 +120,7 @@ def test_rerun_expires_from_the_time_at_which_it_is_enqueued(app, jobs, is_pause
 
     sync.options(key="k").enqueue(1)
     jobs.advance("1m")
-    handle = sync.options(key="k", rerun=True).enqueue(2)
+    handle = sync.options(key="k", replace=True).enqueue(2)
     jobs.advance("2h")
     app.client.configure(sync.queue, paused=False)
     jobs.advance("1m")
@@ -420,24 +420,24 @@ def test_child_that_has_timed_out_frees_its_key_and_is_kept(app, jobs):
     assert wait.job(id=handle.read().steps[0].child).read().state == "cancelled"
 
 
-def test_rerun_replaces_workflow_that_has_not_started(app, jobs, log):
+def test_replacement_replaces_workflow_that_has_not_started(app, jobs, log):
     @app.workflow
     def sync(flow, number: int) -> None:
         flow.step(log.append, number)
 
     for number in range(3):
-        sync.options(key="k", rerun=True).enqueue(number)
+        sync.options(key="k", replace=True).enqueue(number)
     jobs.advance()
     assert log == [2]
 
 
-def test_rerun_waits_for_workflow_that_has_messages_but_has_not_started(app, jobs, log):
+def test_replacement_waits_for_workflow_that_has_messages_but_has_not_started(app, jobs, log):
     @app.workflow
     def sync(flow, number: int) -> None:
         flow.step(log.append, (number, flow.receive("note") if number == 1 else None))
 
     sync.options(key="k").enqueue(1).send("note", "kept")
-    sync.options(key="k", rerun=True).enqueue(2)
+    sync.options(key="k", replace=True).enqueue(2)
     jobs.advance()
     assert log == [(1, "kept"), (2, None)]
 

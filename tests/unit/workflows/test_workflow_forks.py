@@ -128,7 +128,7 @@ def test_fork_takes_over_the_key_and_the_slot(app, jobs, shop):
 
 def test_fork_is_refused_if_a_newer_run_has_the_key(jobs, order):
     handle = run(jobs, order.options(key="7").enqueue())
-    newer = run(jobs, order.options(key="7", rerun=True).enqueue())
+    newer = run(jobs, order.options(key="7", replace=True).enqueue())
     with pytest.raises(ValueError, match=f"{newer.id} has the key"):
         order.job(id=handle.id).fork(1)
     assert not order.job(id=handle.id).read().successor

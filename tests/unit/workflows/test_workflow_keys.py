@@ -12,7 +12,7 @@ def invoice(app):
         flow.progress = "open"
         return await flow.receive("paid", int)
 
-    return invoice.options(key="k", rerun=True)
+    return invoice.options(key="k", replace=True)
 
 
 @pytest.mark.parametrize(
@@ -64,31 +64,31 @@ def test_send_delivers_repeated_id_to_fork(app, jobs, log):
 def test_cancel_by_key_ends_all_unfinished_runs(jobs, invoice):
     first = invoice.enqueue()
     jobs.advance()
-    rerun = invoice.enqueue()
+    replacement = invoice.enqueue()
     assert invoice.job("k").cancel()
     assert invoice.job("k").status().state != "cancelled"
     jobs.advance()
-    assert {it.status().state for it in (first, rerun, invoice.job("k"))} == {"cancelled"}
+    assert {it.status().state for it in (first, replacement, invoice.job("k"))} == {"cancelled"}
     assert not invoice.job("k").cancel()
 
 
-def test_cancel_by_key_stops_running_job_and_its_rerun(app, jobs):
-    sync = app.job(name="sync")(lambda: None).options(key="k", rerun=True)
+def test_cancel_by_key_stops_running_job_and_its_replacement(app, jobs):
+    sync = app.job(name="sync")(lambda: None).options(key="k", replace=True)
     first = sync.enqueue()
     app.client.claim(sync.queue)
-    rerun = sync.enqueue()
+    replacement = sync.enqueue()
     assert sync.job("k").cancel()
-    assert (first.status().state, rerun.status().state) == ("cancelled", "cancelled")
+    assert (first.status().state, replacement.status().state) == ("cancelled", "cancelled")
 
 
-@pytest.mark.parametrize("rerun_is", ["blocked", "cancelled", "gone"])
-def test_key_names_running_workflow_whatever_became_of_rerun(jobs, invoice, rerun_is):
+@pytest.mark.parametrize("replacement_is", ["blocked", "cancelled", "gone"])
+def test_key_names_running_workflow_whatever_became_of_replacement(jobs, invoice, replacement_is):
     first = invoice.enqueue()
     jobs.advance()
-    rerun = invoice.enqueue()
-    if rerun_is != "blocked":
-        rerun.cancel()
-    jobs.advance("2m" if rerun_is == "gone" else 0)
+    replacement = invoice.enqueue()
+    if replacement_is != "blocked":
+        replacement.cancel()
+    jobs.advance("2m" if replacement_is == "gone" else 0)
     assert invoice.job("k").status().progress == "open"
     assert invoice.job("k").read().id == first.id
     assert invoice.job("k").cancel()

@@ -38,7 +38,7 @@ def test_schedule_without_overlap_waits_for_repaired_run(app, jobs, log, minutes
     assert [it.id for it in report.list(state="suspended")] == [repaired.id]
     (schedule,) = app.client.tasks("/shop/schedules")
     with pytest.raises(raftq.InvalidRequest, match="has not ended"):
-        app.client.run_again(schedule.id)
+        app.client.trigger_schedule(schedule.id)
     repaired.send("go")
     jobs.advance("1m")
     assert len(report.list(state="suspended")) == 1

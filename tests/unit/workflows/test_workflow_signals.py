@@ -1,4 +1,4 @@
-"""Signals, timers, restarts and reruns."""
+"""Signals, timers, restarts and replacements."""
 
 import asyncio
 from datetime import date
@@ -218,7 +218,7 @@ def test_restart_keeps_id_unread_signals_and_their_ids(app, jobs, monkeypatch):
     assert len(app.client.logs(handle.id, journal=0).journal.records) <= 3
 
 
-def test_rerun_starts_after_current_workflow_has_ended(app, jobs, log):
+def test_replacement_starts_after_current_workflow_has_ended(app, jobs, log):
     @app.workflow
     def sync(flow, version: int) -> int:
         flow.step(log.append, f"open {version}")
@@ -226,14 +226,14 @@ def test_rerun_starts_after_current_workflow_has_ended(app, jobs, log):
         flow.step(log.append, f"close {version}")
         return version
 
-    def rerun(version, then):
-        handle = sync.options(key="7", rerun=True).enqueue(version)
+    def replacement(version, then):
+        handle = sync.options(key="7", replace=True).enqueue(version)
         jobs.advance(then) if then else None
         return handle
 
-    rerun(0, then=None)  # replaced before it starts
-    first, _, third = rerun(1, "1m"), rerun(2, "1m"), rerun(3, "3h")
-    assert (first.result(), third.result(), rerun(4, "2h").result()) == (1, 3, 4)
+    replacement(0, then=None)  # replaced before it starts
+    first, _, third = replacement(1, "1m"), replacement(2, "1m"), replacement(3, "3h")
+    assert (first.result(), third.result(), replacement(4, "2h").result()) == (1, 3, 4)
     assert log == [f"{what} {version}" for version in (1, 3, 4) for what in ("open", "close")]
 
 

@@ -147,7 +147,7 @@ def test_worker_commits_a_job_whose_task_was_restored_at_an_older_version(app, j
 
 
 @pytest.mark.parametrize("ending", ["fails", "is cancelled"])
-def test_rerun_starts_however_the_running_workflow_ends(app, jobs, ending):
+def test_replacement_starts_however_the_running_workflow_ends(app, jobs, ending):
     @app.workflow
     async def order(flow, count: int) -> float:
         await flow.sleep("1h")
@@ -155,7 +155,7 @@ def test_rerun_starts_however_the_running_workflow_ends(app, jobs, ending):
 
     first = order.options(key="a").enqueue(0)
     jobs.advance("1m")
-    second = order.options(key="a", rerun=True).enqueue(2)
+    second = order.options(key="a", replace=True).enqueue(2)
     if ending == "is cancelled":
         first.cancel()
     jobs.advance("3h")

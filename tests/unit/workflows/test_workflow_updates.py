@@ -311,7 +311,7 @@ def test_with_start_passes_time_zones_and_options_or_refuses_them(app, jobs):
     assert handle.update(fill, 0) == "Europe/Rome"
     task = app.client.task(handle.id)
     assert (task.group, task.keep_ms) == ("g", 3_600_000)
-    for options in ({}, {"key": "k", "rerun": True}, {"key": "k", "at": at}):
+    for options in ({}, {"key": "k", "replace": True}, {"key": "k", "at": at}):
         with pytest.raises(TypeError, match="with_start"):
             zone.options(**options).with_start(at)
 
@@ -321,7 +321,7 @@ def test_retry_and_old_handle_do_not_reach_the_next_use_of_the_key(jobs, counter
     assert handle.update(add, 5, id="a") == 5
     first = counter.job(id=handle.id)
     handle.send("end", wait="5s")
-    second = counter.options(key="acme", rerun=True).enqueue(100)
+    second = counter.options(key="acme", replace=True).enqueue(100)
     assert handle.update(add, 5, id="a") == 5
     with pytest.raises(raftq.SignalDropped, match="has ended"):
         first.update(add, 1)

@@ -1,4 +1,4 @@
-"""``raftq claim``: claim tasks."""
+"""``raftq task claim``: claim tasks."""
 
 import click
 
@@ -18,9 +18,9 @@ from raftq.cli.option_types import DURATION
     "claim",
     cls=Subcommand,
     examples=(
-        "raftq claim emails",
-        "raftq claim emails sms --lease 5m --wait 30s --limit 10",
-        "raftq claim emails -o jsonl | ./work-on-it | raftq done -",
+        "raftq task claim emails",
+        "raftq task claim emails sms --lease 5m --wait 30s --limit 10",
+        "raftq task claim emails -o jsonl | ./work-on-it | raftq task done -",
     ),
 )
 @click.argument("queues", nargs=-1, required=True, metavar="QUEUE...")

@@ -1,4 +1,4 @@
-"""``raftq fail``: move tasks to the dead-letter queue, or retry them later."""
+"""``raftq task fail``: move tasks to the dead-letter queue, or retry them later."""
 
 from typing import TYPE_CHECKING
 
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     cls=Subcommand,
     epilog=TARGET_HELP,
     examples=(
-        "raftq fail 4x2k9f01 --err 'no such mailbox'",
-        "raftq fail 4x2k9f01 --err 'server busy' --retry-in 5m",
+        "raftq task fail 4x2k9f01 --err 'no such mailbox'",
+        "raftq task fail 4x2k9f01 --err 'server busy' --retry-in 5m",
     ),
 )
 @click.argument("args", nargs=-1, required=True, metavar="TARGET...")

@@ -205,7 +205,7 @@ def _dependents(client: "Client", id_: str) -> str:
     """Return the line that lists the tasks which wait for this task, or "" if there are none."""
     page = client.page(after=id_, limit=DEPENDENTS_SHOWN, omit_values=True)
     ids = ", ".join(task.id for task in page.tasks)
-    more = f" and others: raftq tasks --after {id_}" if page.next else ""
+    more = f" and others: raftq task list --after {id_}" if page.next else ""
     return _labelled("blocks", [ids + more]) if ids else ""
 
 

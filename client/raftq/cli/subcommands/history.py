@@ -1,4 +1,4 @@
-"""``raftq history``: search the records of jobs that have ended, show one, run it again, or delete records."""
+"""``raftq history``: search the records of jobs that have ended, show one, or delete records."""
 
 import shlex
 from typing import TYPE_CHECKING, Any, Final
@@ -92,7 +92,6 @@ _RECORDS: Final = TableLayout(
         "raftq history --since 2d --text ada@example.org",
         "raftq history /shop/send_mail --state failed",
         "raftq history --id ID",
-        "raftq history --id ID --run-again",
         "raftq history --text ada@example.org --delete",
     ),
 )
@@ -115,19 +114,14 @@ _RECORDS: Final = TableLayout(
     help="Maximum number of records.",
 )
 @click.option("--cursor", default="", help="Continue an earlier search.")
-@click.option(
-    "--run-again", "action", flag_value="run", help="Enqueue the job of --id again, as a new job."
-)
-@click.option(
-    "--delete", "action", flag_value="delete", help="Delete all matching records, on every node."
-)
+@click.option("--delete", is_flag=True, help="Delete all matching records, on every node.")
 @mutation_options
 @yes_option
 @table_options
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, /, action: str | None, id_: str, task_key: str, **filters: Any
+    invocation: Invocation, /, id_: str, task_key: str, *, delete: bool, **filters: Any
 ) -> None:
     """Search the jobs that have finished, failed or were cancelled, newest first.
 
@@ -137,16 +131,11 @@ def command(
     filters = {
         name: value for name, value in {"id": id_, "key": task_key, **filters}.items() if value
     }
-    if action == "run" and not id_:
-        raise click.UsageError("--run-again needs --id.")
     with invocation.client() as client:
-        if action == "delete":
+        if delete:
             _delete(invocation, client, filters)
             return
         page = client.search_history(**filters)
-        if action == "run" and (page.records or filters.keys() <= {"id", "limit"}):
-            _run_again(invocation, client, id_, page)
-            return
         if id_ and not page.records:
             raise click.ClickException(
                 f"the history has no record of {id_}; if it has not ended: raftq get {id_}"
@@ -178,21 +167,6 @@ def say_what_is_missing(invocation: Invocation, page: "HistoryPage | WorkflowPag
         start = f"from {local_clock(gap.since)} " if gap.since else ""
         period = f"{start}until {local_clock(gap.until)}"
         invocation.say(f"records {period} may be missing: {_GAP_REASONS[gap.reason]}")
-
-
-def _run_again(invocation: Invocation, client: "Client", id_: str, page: "HistoryPage") -> None:
-    from raftq.cli.workflow_details import repeated_steps
-
-    steps = page.records[0].steps if page.records else ()
-    if steps:  # a workflow, as with ``raftq fork --step 1``
-        invocation.say(repeated_steps(enumerate([it.name or it.kind for it in steps], 1)))
-        if not invocation.dry_run:
-            invocation.confirm(f"Run {id_} again from step 1?")
-    key = invocation.idempotency_key
-    if new_id := client.run_again(id_, dry_run=invocation.dry_run, idempotency_key=key):
-        click.echo(new_id)
-    else:
-        invocation.say(f"dry run, nothing was changed: would enqueue {id_} again")
 
 
 def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -> None:

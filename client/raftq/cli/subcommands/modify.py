@@ -1,4 +1,4 @@
-"""``raftq modify``: apply the inserts, changes and deletes of a JSON document atomically."""
+"""``raftq task modify``: apply the inserts, changes and deletes of a JSON document atomically."""
 
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     "modify",
     cls=Subcommand,
     examples=(
-        "raftq modify --dry-run plan.json",
+        "raftq task modify --dry-run plan.json",
         """echo '{"inserts":[{"queue":"b","value":1}],"deletes":[{"id":"4x2k9f01","version":2}]}' \\
-    | raftq modify -""",
+    | raftq task modify -""",
     ),
 )
 @click.argument("file", type=click.File("rb"))

@@ -1,4 +1,4 @@
-"""``raftq put``: insert one task, or one for each line of a file."""
+"""``raftq task put``: insert one task, or one for each line of a file."""
 
 import json
 import sys
@@ -29,7 +29,7 @@ class TaskOptions(TypedDict):
     as_bytes: bool
     id_: str | None
     task_key: str
-    rerun: bool
+    replace: bool
     at: int | None
     delay: float | None
     expires: float | None
@@ -47,10 +47,10 @@ class _Line(NamedTuple):
     "put",
     cls=Subcommand,
     examples=(
-        """raftq put emails '{"to":"ada@example.org"}'""",
-        "raftq put emails --delay 10m --id welcome-7 < mail.json",
-        "raftq put urls --lines --file urls.txt",
-        "raftq put images --bytes --file photo.jpg",
+        """raftq task put emails '{"to":"ada@example.org"}'""",
+        "raftq task put emails --delay 10m --id welcome-7 < mail.json",
+        "raftq task put urls --lines --file urls.txt",
+        "raftq task put images --bytes --file photo.jpg",
     ),
 )
 @click.argument("queue")
@@ -64,7 +64,7 @@ class _Line(NamedTuple):
     default="",
     help="Insert nothing if a task of the queue has this key, unless it is dead-lettered or cancelled.",
 )
-@click.option("--rerun", is_flag=True, help="Replace the task with the key, in any state.")
+@click.option("--replace", is_flag=True, help="Replace the task with the key, in any state.")
 @click.option("--at", type=MOMENT, help="When the task becomes ready.")
 @click.option("--delay", type=DURATION, help="Delay until the task becomes ready.")
 @click.option(
@@ -170,7 +170,7 @@ def _print_resume_hint(
     click.echo(
         f"Tasks stored: {count}, from the lines up to {last_line}."
         " Leave these lines out when you run the command again:\n"
-        f"  tail -n +{last_line + 1} FILE | {join(['raftq', 'put', queue, '--lines', *args])}",
+        f"  tail -n +{last_line + 1} FILE | {join(['raftq', 'task', 'put', queue, '--lines', *args])}",
         err=True,
     )
 
@@ -184,8 +184,8 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
         raise click.UsageError("--lines inserts many tasks, so --id is not allowed.")
     if options["lines"] and options["task_key"]:
         raise click.UsageError("--lines inserts many tasks, so --task-key is not allowed.")
-    if options["rerun"] and not options["task_key"]:
-        raise click.UsageError("--rerun needs --task-key.")
+    if options["replace"] and not options["task_key"]:
+        raise click.UsageError("--replace needs --task-key.")
     if options["at"] is not None and options["delay"] is not None:
         raise click.UsageError("--at and --delay are mutually exclusive.")
     if not all("=" in header for header in options["headers"]):
@@ -231,7 +231,7 @@ def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
         body if options["as_bytes"] else parse_value(body),
         id=options["id_"],
         key=options["task_key"],
-        if_key_exists="replace" if options["rerun"] else "replace_failed",
+        if_key_exists="replace" if options["replace"] else "replace_failed",
         at=options["at"],
         delay=options["delay"],
         expires=options["expires"],

@@ -1,4 +1,4 @@
-"""``raftq renew``: extend the leases of claimed tasks."""
+"""``raftq task renew``: extend the leases of claimed tasks."""
 
 import click
 
@@ -19,7 +19,7 @@ from raftq.cli.targets import TARGET_HELP
     "renew",
     cls=Subcommand,
     epilog=TARGET_HELP,
-    examples=("raftq renew 4x2k9f01", "raftq renew 4x2k9f01@3 --lease 10m"),
+    examples=("raftq task renew 4x2k9f01", "raftq task renew 4x2k9f01@3 --lease 10m"),
 )
 @click.argument("args", nargs=-1, required=True, metavar="TARGET...")
 @click.option(

@@ -51,9 +51,9 @@ def command(
     state: "StateFilter | None",
     group: str | None,
 ) -> int:
-    """Move failed tasks back to the queues in which they failed, and run them again.
+    """Move failed tasks back to the queues in which they failed. They keep their ids.
 
-    Their failure counts are reset to 0. An id can also be a finished or cancelled job.
+    Their failure counts are reset to 0. An id can also be a scheduled, finished or cancelled job.
     QUEUE is a dead-letter queue, or
     the path of an app or function; its claimed tasks are skipped. With a path, jobs that are waiting for a retry also
     run immediately. A workflow resumes at its failed step; if that is not possible, use raftq fork.

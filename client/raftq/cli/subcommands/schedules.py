@@ -27,7 +27,7 @@ MAX_NAMES_SHOWN: Final = 10  # the most function names to list in the warning ab
 _SUBCOMMANDS: Final = {
     "Change": {
         "add": Entry("schedules:add", "Run a job periodically"),
-        "run": Entry("schedules:run_now", "Enqueue the job of a schedule now"),
+        "trigger": Entry("schedules:trigger", "Enqueue the job of a schedule now"),
         "pause": Entry("schedules:pause", "Skip the runs of schedules until you resume them"),
         "resume": Entry("schedules:resume", "Resume paused schedules"),
         "rm": Entry("schedules:remove", "Delete schedules"),
@@ -106,7 +106,7 @@ def add(
 
     JOB is /APP/FUNCTION, SCHEDULE a cron expression with five fields or an interval such as 15m, and
     ARGUMENTS a JSON object. The workers of the app enqueue the jobs. For a single run, use
-    raftq put JOB ARGUMENTS --at TIME.
+    raftq task put JOB ARGUMENTS --at TIME.
     """
     from raftq.cli.subcommands.put import parse_value
     from raftq.jobs.scheduling.scheduler import ScheduleTask, schedules_queue
@@ -159,12 +159,12 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
         invocation.say(f"is the name correct? {job} has no jobs and no known worker{others}")
 
 
-@click.command("run", cls=Subcommand, examples=("raftq schedules run /shop/report",))
+@click.command("trigger", cls=Subcommand, examples=("raftq schedules trigger /shop/report",))
 @click.argument("name", metavar="ID|JOB")
 @dry_run_option
 @connection_options
 @click.pass_obj
-def run_now(invocation: Invocation, name: str) -> None:
+def trigger(invocation: Invocation, name: str) -> None:
     """Enqueue the job of a schedule now, even if it is paused, and print its id. The next run keeps its time.
 
     JOB is /APP/FUNCTION, if it has one schedule. A schedule without overlap refuses while its last job is unfinished.
@@ -177,7 +177,7 @@ def run_now(invocation: Invocation, name: str) -> None:
         _refuse_unknown(set() if tasks else {name})
         if len(tasks) > 1:
             raise click.UsageError(f"{name} has {len(tasks)} schedules: give the id of one.")
-        if id_ := client.run_again(tasks[0].id, dry_run=invocation.dry_run):
+        if id_ := client.trigger_schedule(tasks[0].id, dry_run=invocation.dry_run):
             click.echo(id_)
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")

@@ -104,8 +104,8 @@ def _cluster_steps(
 
 def _steps() -> tuple[str, ...]:
     return (
-        f"""raftq put {QUEUE} '{{"to":"ada@example.org"}}'""",
-        f"raftq tasks {QUEUE}/err",
+        f"""raftq task put {QUEUE} '{{"to":"ada@example.org"}}'""",
+        f"raftq task list {QUEUE}/err",
         "raftq top",
     )
 

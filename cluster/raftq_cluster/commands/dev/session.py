@@ -248,7 +248,18 @@ def _find_leader(node: Address) -> str:
 
 
 async def _put_samples(url: str) -> None:
-    command = ["raftq.cli", "put", messages.QUEUE, "--lines", "--quiet", "-o", "id", "--url", url]
+    command = [
+        "raftq.cli",
+        "task",
+        "put",
+        messages.QUEUE,
+        "--lines",
+        "--quiet",
+        "-o",
+        "id",
+        "--url",
+        url,
+    ]
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-m", *command, stdin=PIPE, stdout=DEVNULL
     )

@@ -1,4 +1,4 @@
-// The node's verbs `cancel`, `requeue` and `run_again`, which have all the rules. The first two return a result for each id.
+// The node's verbs `cancel`, `requeue`, `rerun` and `trigger_schedule`, which have all the rules. The first two return a result for each id.
 import { change, claimant } from './api.js'
 
 export const MAX_IDS = 250 // per request; the node may read the journal of each
@@ -8,7 +8,8 @@ const act = (path) => async (ids, options = {}) =>
 
 export const cancel = act('/v1/cancel')
 export const requeue = act('/v1/requeue')
-export const runAgain = (id) => change('POST', '/v1/run-again', { id, claimant: claimant.name })
+export const triggerSchedule = (id) => change('POST', '/v1/schedules/trigger', { id, claimant: claimant.name })
+export const rerun = (id) => change('POST', '/v1/rerun', { id, claimant: claimant.name })
 
 export const isChanged = ({ outcome }) => ['cancelled', 'cancel_requested', 'deleted', 'requeued'].includes(outcome)
 

@@ -127,12 +127,12 @@ function refusals(results, selections, list) {
     return `${tasks(refused.length)} were refused. For example: ${refused[0].detail}`
   }
   const command = line('raftq fork', [queue], withError(selection) || '--all')
-  return `${exact(refused.length)} workflows cannot be retried, because no step would run again. Fork instead: ${command}`
+  return `${exact(refused.length)} workflows cannot be requeued, because no step would run again. Fork instead: ${command}`
 }
 
 const some = (n, all) => (n < all ? `${n} of these ${all}` : all === 1 ? 'It' : 'All')
 
-// Waits until the retried tasks have ended. Returns '' if all succeeded.
+// Waits until the requeued tasks have ended. Returns '' if all succeeded.
 async function outcomeOf(canary, toast) {
   const ids = canary.map(({ id }) => id)
   while (!toast.isStopped) {
@@ -169,27 +169,27 @@ async function withoutRefused(list) {
   return { refused, runnable: list.filter(({ id }) => !ids.has(id)) }
 }
 
-export async function retryTasks(selections) {
+export async function requeueTasks(selections) {
   const all = selections.map((each) => requeueCommand(each))
   const isOne = selections.length === 1 && selections[0].ids?.length === 1
   let [results, runnable] = [[], []]
   const { list, form } = await confirmSelection(selections, async (found, message) => {
     ({ refused: results, runnable } = await withoutRefused(found))
     return isOne || !runnable.length ? new FormData() : openDialog({
-      title: `Retry ${tasks(runnable.length)}`,
+      title: `Requeue ${tasks(runnable.length)}`,
       message: `${message} Each task returns to its original queue, with its attempt count reset.`
         + ifWorkflows(found, `A workflow resumes at its failed step, and repeats no step that has succeeded. ${refusals(results, selections, found)}`),
       fields: runnable.length > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
         <label><input type="radio" name="how" value="first" checked>${CANARY_SIZE} first, the rest if those succeed</label>
         <label><input type="radio" name="how" value="all">All at once</label></fieldset>`,
       commands: (values) => (values.get('how') === 'first' ? [line('raftq requeue', idsOf(runnable.slice(0, CANARY_SIZE)))] : all),
-      submit: `Retry ${tasks(runnable.length)}`,
+      submit: `Requeue ${tasks(runnable.length)}`,
     })
   })
   if (!form) return
   const total = runnable.length
   if (!total) {
-    progress({ total, done: () => 'Nothing was retried' }).end(refusals(results, selections, list))
+    progress({ total, done: () => 'Nothing was requeued' }).end(refusals(results, selections, list))
     return
   }
   const done = (n) => (isOne && results.length ? describe(results[0]) : `${tasks(n)} requeued`)
@@ -197,7 +197,7 @@ export async function retryTasks(selections) {
   const first = form.get('how') === 'first' ? runnable.splice(0, CANARY_SIZE) : []
   const outcome = async () => {
     const failedAgain = await outcomeOf(first, toast)
-    return failedAgain && `${failedAgain}: the rest were not retried.`
+    return failedAgain && `${failedAgain}: the rest were not requeued.`
   }
   const end = (first.length && await inBatches(requeueCounted(), first, toast, results, outcome))
     || await inBatches(requeueCounted(), runnable, toast, results)
@@ -207,15 +207,15 @@ export async function retryTasks(selections) {
 }
 
 // For the tasks of a failure group that wait for their next attempt.
-export async function retryNow({ queue, error }) {
+export async function requeueRetrying({ queue, error }) {
   const selection = { queue, error, state: 'retrying' }
   const command = requeueCommand(selection)
   const { list, form } = await confirmSelection([selection], (found, message) => openDialog({
-    title: `Retry ${tasks(found.length)} now`,
+    title: `Requeue ${tasks(found.length)} now`,
     message: `${message} They skip their backoff, and their attempt count is reset.`
       + ifWorkflows(found, 'A workflow repeats only its failing steps.'),
     commands: () => [command],
-    submit: `Retry ${tasks(found.length)}`,
+    submit: `Requeue ${tasks(found.length)}`,
   }))
   if (!form) return
   const [toast, results] = [progress({ total: list.length, done: (n) => `${tasks(n)} requeued`, command }), []]

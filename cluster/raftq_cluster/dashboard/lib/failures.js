@@ -28,5 +28,5 @@ export const belongsTo = ({ queue, origin, error }) => (task) =>
   task.queue === queue && task.origin === (origin ?? task.origin) && task.error === error
 
 // The permissions required to retry and to delete a group's tasks.
-export const retryPermissions = ({ queue, origin }) => `delete:${queue} insert:${origin}`
+export const requeuePermissions = ({ queue, origin }) => `delete:${queue} insert:${origin}`
 export const deletePermissions = ({ queue }) => `delete:${queue}`

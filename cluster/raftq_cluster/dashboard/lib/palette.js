@@ -15,7 +15,7 @@ const KEYS = [
   ['/', 'Search (also Ctrl K)'],
   ['j k', 'Next, previous row'],
   ['x', 'Select row'],
-  ['r', 'Retry'],
+  ['r', 'Requeue'],
   ['e', 'Edit task'],
   ['p', 'Pause or resume queue'],
   ['.', 'Pause live events'],

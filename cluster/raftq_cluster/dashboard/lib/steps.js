@@ -159,7 +159,7 @@ export function namedSteps(steps, numbers) {
 }
 
 // What running a workflow again means, on every page.
-export function runAgainMessage(steps, first) {
+export function repeatedStepsMessage(steps, first) {
   const numbers = steps.map((_, n) => n + 1).slice(first - 1).filter((number) => !steps[number - 1].undoes)
   return numbers.length ? `These steps run again, with new idempotency keys: ${namedSteps(steps, numbers)}.` : 'No step runs again.'
 }

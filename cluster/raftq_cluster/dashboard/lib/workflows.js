@@ -9,7 +9,7 @@ import { change } from './api.js'
 import { now } from './cluster.js'
 import { taskPage, workflowsPage } from './routes.js'
 import { signalButtons, signalsSection } from './signals.js'
-import { namedSteps, runAgainMessage, time } from './steps.js'
+import { namedSteps, repeatedStepsMessage, time } from './steps.js'
 import './workflow-timeline.js'
 
 export const workflowBreadcrumb = (name) => html`
@@ -46,7 +46,7 @@ export function workflowActions(workflow, task) {
     ? html`<a class="button" href="${taskPage(workflow.successor)}">Open its fork</a>`
     : !workflow.parent && (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
   if (task.queue === workflow.workflow) {
-    const retry = workflow.state === 'retrying' && button('retry', 'Retry now', { key: 'r', kind: 'primary', requires })
+    const retry = workflow.state === 'retrying' && button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires })
     return [retry, signalButtons(workflow, retry ? '' : 'primary'), workflow.waits?.problem?.code === 'code_changed' && again, cancel]
   }
   if (workflow.state !== 'failed' || task.cancelled) {
@@ -54,7 +54,7 @@ export function workflowActions(workflow, task) {
   }
   if (isDeadEnd) return [again, cancel]
   const back = `delete:${task.queue} insert:${workflow.workflow}`
-  return [button('resume', 'Retry', { key: 'r', kind: 'primary', requires: back }), again, cancel]
+  return [button('resume', 'Requeue', { key: 'r', kind: 'primary', requires: back }), again, cancel]
 }
 
 export async function cancelWorkflow({ id, key }) {
@@ -71,13 +71,13 @@ export async function cancelWorkflow({ id, key }) {
   await runAction(() => cancelTasks([id]), ([result]) => describe(result), command)
 }
 
-export const confirmRetry = ({ id, steps, repeats = [] }) => openDialog({
-  title: `Retry ${id}?`,
+export const confirmRequeue = ({ id, steps, repeats = [] }) => openDialog({
+  title: `Requeue ${id}?`,
   message: repeats.length > 0
     ? `It resumes where it failed. Only these steps run again: ${namedSteps(steps, repeats)}.`
     : 'It continues after its last step, with the code that is deployed now.',
   commands: () => [line('raftq requeue', [id])],
-  submit: 'Retry workflow',
+  submit: 'Requeue workflow',
 })
 
 // Without a default step, the user must choose one: the node trusts a step that a request names.
@@ -92,7 +92,7 @@ export async function fork({ id, key, steps = [], fork_step: suggested = 0, fork
   const form = await openDialog({
     title: `Fork ${key || id}?`,
     message: (values) => `A new workflow takes over its key and its pending compensations, and starts at once. ${
-      stepOf(values) && steps.length ? `${runAgainMessage(steps, stepOf(values))} Signals that it has read since must be sent again.` : ''}`,
+      stepOf(values) && steps.length ? `${repeatedStepsMessage(steps, stepOf(values))} Signals that it has read since must be sent again.` : ''}`,
     fields: html`<label class="field">From step<select name="step" required>
       ${(!suggested || needsStep) && html`<option value="">Choose a step</option>`}${numbers.map((number) => html`
       <option value="${number}" ${number === suggested && !needsStep && html`selected`}>${name(number)}</option>`)}

@@ -2,11 +2,11 @@
 import { html } from '../lib/html.js'
 import { ago, exact, formatDuration, formatTime, parseError, tasks, valuePreview } from '../lib/format.js'
 import { button, pageHeader, section, table } from '../lib/components.js'
-import { move, remove, retryTasks } from '../lib/bulk.js'
+import { move, remove, requeueTasks } from '../lib/bulk.js'
 import '../lib/traceback.js'
 import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
-import { belongsTo, deletePermissions, retryPermissions, titleOf } from '../lib/failures.js'
+import { belongsTo, deletePermissions, requeuePermissions, titleOf } from '../lib/failures.js'
 import { taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -62,14 +62,14 @@ class ErrorPage extends Page {
     const { failure: group } = why
     if (group.error !== error) throw new ApiError({ code: 'task_not_found' }) // a different error matched as a substring
     const { tasks: found } = await read('/v1/tasks', { queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
-    const list = found.filter(belongsTo(group)) // one may have been retried meanwhile
+    const list = found.filter(belongsTo(group)) // one may have been requeued meanwhile
     return { group, why, list: list.sort((a, b) => b.modified - a.modified) }
   }
 
   notFound() {
     return pageHeader({
       title: 'No tasks with this error',
-      message: 'They were retried, moved or deleted.',
+      message: 'They were requeued, moved or deleted.',
       actions: html`<a class="button" href="failed.html">Failed tasks</a>`,
     })
   }
@@ -83,7 +83,7 @@ class ErrorPage extends Page {
         message: html`<b>${tasks(group.tasks)}${group.first && ` since ${formatTime(group.first, now())}`}</b>${
           group.last && `, most recently ${ago(group.last, now())}`}${message && message !== '…' && `: ${message}`}`,
         actions: [
-          button('retry', `Retry ${exact(group.tasks)}`, { key: 'r', kind: 'primary', requires: retryPermissions(group) }),
+          button('requeue', `Requeue ${exact(group.tasks)}`, { key: 'r', kind: 'primary', requires: requeuePermissions(group) }),
           button('move', 'Move', { requires: deletePermissions(group) }),
           button('delete', 'Delete', { kind: 'danger', requires: deletePermissions(group) }),
         ],
@@ -124,7 +124,7 @@ class ErrorPage extends Page {
     await this.refresh()
   }
 
-  retry() { return this.perform(retryTasks) }
+  requeue() { return this.perform(requeueTasks) }
   move() { return this.perform(move) }
   delete() { return this.perform(remove) }
 }

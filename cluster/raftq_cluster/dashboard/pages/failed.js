@@ -2,9 +2,9 @@
 import { html } from '../lib/html.js'
 import { ago, clock, dayOf, exact, tasks } from '../lib/format.js'
 import { button, filter, pageHeader, section, table } from '../lib/components.js'
-import { move, remove, retryNow, retryTasks } from '../lib/bulk.js'
+import { move, remove, requeueRetrying, requeueTasks } from '../lib/bulk.js'
 import { now } from '../lib/cluster.js'
-import { deletePermissions, failures, MAX_GROUPS, retryPermissions, titleOf } from '../lib/failures.js'
+import { deletePermissions, failures, MAX_GROUPS, requeuePermissions, titleOf } from '../lib/failures.js'
 import { errorPage, queuePage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -48,7 +48,7 @@ const retryingRow = (group) => {
         ${where(group)}</td>
       <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>
-      <td class="n above">${group.queue && button('retryNow', 'Retry now', { requires: `change:${group.origin}`, value: idOf(group) })}</td>
+      <td class="n above">${group.queue && button('requeueRetrying', 'Requeue', { requires: `change:${group.origin}`, value: idOf(group) })}</td>
     </tr>`
 }
 const retryingSection = (groups) => groups.length > 0 && section('Retrying', tasks(sum(groups)), html`
@@ -109,7 +109,7 @@ class Failed extends Page {
       <div class="bulk" ${selected.length === 0 && html`hidden`}>
         <p aria-live="polite"><b>${tasks(sum(selected))}</b> with
           ${selected.length === 1 ? 'this error' : `these ${selected.length} errors`}</p>
-        ${button('retry', 'Retry', { key: 'r', kind: 'primary', requires: requires(retryPermissions) })}
+        ${button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: requires(requeuePermissions) })}
         ${button('move', 'Move', { requires: requires(deletePermissions) })}
         ${button('delete', 'Delete', { kind: 'danger', requires: requires(deletePermissions) })}
       </div>
@@ -138,12 +138,12 @@ class Failed extends Page {
     await this.refresh()
   }
 
-  async retryNow({ value }) {
-    await retryNow(this.data.retried.find((group) => idOf(group) === value))
+  async requeueRetrying({ value }) {
+    await requeueRetrying(this.data.retried.find((group) => idOf(group) === value))
     await this.refresh()
   }
 
-  retry() { return this.perform(retryTasks) }
+  requeue() { return this.perform(requeueTasks) }
   move() { return this.perform(move) }
   delete() { return this.perform(remove) }
 }

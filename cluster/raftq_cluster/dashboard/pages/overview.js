@@ -116,6 +116,6 @@ class Overview extends Page {
 }
 
 const gettingStarted = empty('No tasks yet', 'Insert a task. Its queue is created automatically.',
-  html`<rq-command line="raftq put emails '{&quot;to&quot;: &quot;ada@example.org&quot;}'"></rq-command>`)
+  html`<rq-command line="raftq task put emails '{&quot;to&quot;: &quot;ada@example.org&quot;}'"></rq-command>`)
 
 customElements.define('rq-overview', Overview)

@@ -7,14 +7,14 @@ import {
 import { labelOf, state } from '../lib/icons.js'
 import { button, empty, filter, pageHeader, table, waitReason } from '../lib/components.js'
 import { checkValue, field, openDialog, valueField, valueOf } from '../lib/dialog.js'
-import { retryTasks } from '../lib/bulk.js'
+import { requeueTasks } from '../lib/bulk.js'
 import { runAction } from '../lib/progress.js'
 import '../lib/chart.js'
 import { configure, get, modify, parse, read, SHORT_VALUES } from '../lib/api.js'
 import { SETTINGS } from '../lib/queue-settings.js'
 import { series as seriesOf } from '../lib/series.js'
 import { now, queueOf } from '../lib/cluster.js'
-import { retryPermissions } from '../lib/failures.js'
+import { requeuePermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
 import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
 import { eventsPage, queuePage, taskPage, workflowsPage } from '../lib/routes.js'
@@ -176,8 +176,8 @@ class Queue extends Page {
         message: summary(stats, series, reason),
         actions: [
           tab === 'failed' && stats.failed > 0 &&
-            button('retry', `Retry ${exact(stats.failed)}`,
-              { key: 'r', kind: 'primary', requires: retryPermissions(this.failures) }),
+            button('requeue', `Requeue ${exact(stats.failed)}`,
+              { key: 'r', kind: 'primary', requires: requeuePermissions(this.failures) }),
           stats.paused || stats.snoozedUntil
             ? button('resume', 'Resume', { key: 'p', requires })
             : button('pause', 'Pause', { key: 'p', requires }),
@@ -215,7 +215,7 @@ class Queue extends Page {
           })}</dl>
           ${change && html`<p class="note foot">${changed(change, name)}</p>`}
           <h3>CLI equivalent</h3>
-          <rq-command line="${line('raftq tasks', [of(name).queue])}"></rq-command>
+          <rq-command line="${line('raftq task list', [of(name).queue])}"></rq-command>
         </aside>
       </div>`
   }
@@ -229,8 +229,8 @@ class Queue extends Page {
     await this.refresh()
   }
 
-  async retry() {
-    await retryTasks([{ queue: this.failures.queue }])
+  async requeue() {
+    await requeueTasks([{ queue: this.failures.queue }])
     await this.refresh()
   }
 
@@ -256,7 +256,7 @@ class Queue extends Page {
 
   async add() {
     const { name, data: { list: [example] } } = this
-    const put = (values) => line('raftq put', [name, valueOf(values)],
+    const put = (values) => line('raftq task put', [name, valueOf(values)],
       values.get('delay') && `--delay ${shellQuote(values.get('delay'))}`)
     const form = await openDialog({
       title: 'Add task',

@@ -5,12 +5,12 @@ import { queue as queueName, state } from '../lib/icons.js'
 import { button, details, pageHeader, section, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
 import { runAction } from '../lib/progress.js'
-import { runAgain } from '../lib/actions.js'
+import { rerun } from '../lib/actions.js'
 import { ApiError } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
 import { historyPage, recordPage, taskPage } from '../lib/routes.js'
-import { runAgainMessage, time } from '../lib/steps.js'
+import { repeatedStepsMessage, time } from '../lib/steps.js'
 import { signalsOf, timelineSection, workflowBreadcrumb, workflowFacts } from '../lib/workflows.js'
 import { Page } from '../lib/page.js'
 import '../lib/traceback.js'
@@ -115,7 +115,7 @@ class Record extends Page {
           <a href="${historyPage({ queue: record.queue })}">${record.queue}</a>`,
         title: html`${functionOf(record)} <span class="id">${(record.is_workflow && record.key) || record.id}</span>`,
         message: summary(record),
-        actions: button('runAgain', 'Run again', { key: 'r', requires: `insert:${record.queue}` }),
+        actions: button('rerun', 'Rerun', { key: 'r', requires: `insert:${record.queue}` }),
       })}
       ${record.is_workflow ? this.workflowView(record, others) : this.jobView(record, others)}`
   }
@@ -160,19 +160,19 @@ class Record extends Page {
 
   command(options) { return `raftq history --id ${shellQuote(this.jobId)} ${options}`.trim() }
 
-  async runAgain() {
+  async rerun() {
     const { record } = this.data
-    const command = this.command('--run-again')
+    const command = `raftq rerun ${shellQuote(record.id)}`
     const confirmed = await openDialog({
-      title: `Run ${functionOf(record)} again?`,
+      title: `Rerun ${functionOf(record)}?`,
       message: record.steps?.length > 0
-        ? `This starts a new workflow. ${runAgainMessage(record.steps, 1)}`
+        ? `This starts a new workflow. ${repeatedStepsMessage(record.steps, 1)}`
         : 'This enqueues a new job with the same arguments. It repeats all of the work.',
       commands: () => [command],
-      submit: 'Run again',
+      submit: 'Rerun',
     })
     if (!confirmed) return
-    const job = await runAction(() => runAgain(record.id), ({ id }) => `Enqueued as ${id}`, command)
+    const job = await runAction(() => rerun(record.id), ({ id }) => `Enqueued as ${id}`, command)
     if (job) location.href = taskPage(job.id)
   }
 }

@@ -4,7 +4,7 @@ import { formatDuration, formatTime, line, valuePreview, zone } from '../lib/for
 import { state } from '../lib/icons.js'
 import { button, pageHeader, table } from '../lib/components.js'
 import { runAction } from '../lib/progress.js'
-import { runAgain } from '../lib/actions.js'
+import { triggerSchedule } from '../lib/actions.js'
 import { read, SHORT_VALUES } from '../lib/api.js'
 import { now, queues } from '../lib/cluster.js'
 import { durationOf, recordsOrNone, stateMark } from '../lib/history.js'
@@ -68,7 +68,7 @@ const row = (each) => {
     <td class="n">${schedule.isPaused ? state('paused') : html`${task.at > now() ? `in ${formatDuration(task.at - now())}` : 'due now'}
       <p class="note">${formatTime(task.at, now())}</p>`}</td>
     <td class="n wide">
-      ${button('run', 'Run now', { kind: 'bare above', value: task.id, requires: `insert:${schedule.queue}` })}</td>
+      ${button('run', 'Trigger', { kind: 'bare above', value: task.id, requires: `insert:${schedule.queue}` })}</td>
   </tr>`
 }
 
@@ -143,7 +143,7 @@ class Schedules extends Page {
 
   async run({ value: id }) {
     const { schedule: { name } } = this.data.all.find(({ task }) => task.id === id)
-    await runAction(() => runAgain(id), (job) => `${name} enqueued as ${job.id}`, line('raftq schedules run', [id]))
+    await runAction(() => triggerSchedule(id), (job) => `${name} enqueued as ${job.id}`, line('raftq schedules trigger', [id]))
   }
 }
 

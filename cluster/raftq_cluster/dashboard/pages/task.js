@@ -6,8 +6,8 @@ import {
 import { icon, state as mark } from '../lib/icons.js'
 import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
 import { checkValue, openDialog, valueField, valueOf } from '../lib/dialog.js'
-import { cancel, describe, requeue, runAgain } from '../lib/actions.js'
-import { move, remove, retryTasks } from '../lib/bulk.js'
+import { cancel, describe, requeue, rerun } from '../lib/actions.js'
+import { move, remove, requeueTasks } from '../lib/bulk.js'
 import { runAction } from '../lib/progress.js'
 import '../lib/output.js'
 import '../lib/traceback.js'
@@ -23,7 +23,7 @@ import { recordsOrNone } from '../lib/history.js'
 import { sendSignal } from '../lib/signals.js'
 import { progressOf, statusOf, workflowOf } from '../lib/workflow-list.js'
 import {
-  cancelWorkflow, confirmRetry, fork, signalsOf, stuckNotice, timelineSection, workflowActions, workflowBreadcrumb, workflowFacts,
+  cancelWorkflow, confirmRequeue, fork, signalsOf, stuckNotice, timelineSection, workflowActions, workflowBreadcrumb, workflowFacts,
 } from '../lib/workflows.js'
 import { Page } from '../lib/page.js'
 
@@ -77,7 +77,7 @@ function dependencySection(data) {
   const title = data.dependencies.length ? `Dependencies${hasDependents ? ' and dependents' : ''}` : 'Dependents'
   return section(title, '', html`
     ${dependencyGraph(data)}
-    ${data.dependents.next && html`<rq-command line="raftq tasks --after ${shellQuote(data.task.id)}"></rq-command>`}`)
+    ${data.dependents.next && html`<rq-command line="raftq task list --after ${shellQuote(data.task.id)}"></rq-command>`}`)
 }
 
 // Consecutive heartbeats collapse into the last one: a running job reports progress and renews its lease.
@@ -297,13 +297,13 @@ class Task extends Page {
     const away = button('move', 'Move', { requires: `delete:${queue}` })
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
     const stop = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
-    const rerun = button('rerun', 'Run again', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
+    const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
     if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
     return {
-      failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
+      failed: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
       waiting: [edit, away, stop, gone],
       blocked: [edit, stop, gone],
-      scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, stop, gone],
+      scheduled: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, stop, gone],
       running: stop || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
     }[state === 'retrying' ? 'scheduled' : state] ?? [rerun, gone]
   }
@@ -326,7 +326,7 @@ class Task extends Page {
     await this.refresh()
   }
 
-  retry() { return this.perform(retryTasks([{ ids: [this.taskId] }])) }
+  requeue() { return this.perform(requeueTasks([{ ids: [this.taskId] }])) }
   move() { return this.perform(move([{ ids: [this.taskId] }])) }
 
   delete() { return this.perform(remove([{ ids: [this.taskId] }])) }
@@ -336,19 +336,13 @@ class Task extends Page {
   fork() { return fork(this.data.workflow) }
 
   async resume() {
-    if (await confirmRetry(this.data.workflow)) await this.retry()
-  }
-
-  runNow() {
-    const { id, version } = this.data.task
-    return this.perform(runAction(() => modify({ changes: [{ id, version, delay_ms: 0 }] }), `${id} is ready to run`,
-      `raftq modify - <<< ${shellQuote(JSON.stringify({ changes: [{ id, version, delay_ms: 0 }] }))}`))
+    if (await confirmRequeue(this.data.workflow)) await this.requeue()
   }
 
   rerun() {
     const { id } = this.data.task
-    return this.perform(runAction(() => runAgain(id), (job) => `${job.id} enqueued with the same value`,
-      `raftq history --id ${shellQuote(id)} --run-again`))
+    return this.perform(runAction(() => rerun(id), (job) => `${job.id} enqueued with the same value`,
+      `raftq rerun ${shellQuote(id)}`))
   }
 
   async cancel() {
@@ -372,7 +366,7 @@ class Task extends Page {
     const isFailed = state === 'failed'
     const command = (values) => {
       const rest = JSON.stringify({ id, version: task.version }).slice(1, -1)
-      const save = `raftq modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
+      const save = `raftq task modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
       return isFailed ? `${save} && ${line('raftq requeue', [id])}` : save
     }
     const form = await openDialog({
@@ -381,7 +375,7 @@ class Task extends Page {
       fields: valueField(task.value),
       check: checkValue,
       commands: (values) => [command(values)],
-      submit: isFailed ? 'Save and retry' : 'Save',
+      submit: isFailed ? 'Save and requeue' : 'Save',
     })
     if (!form) return
     const change = { id, version: task.version, value: parse(form.get('value')) }

@@ -334,7 +334,10 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"path": "/mail", "err": "Connection refused"},
         {"results": [{"id": _ID, "outcome": "requeued"}], "before": _NOW_MS},
     ),
-    "run_again": Example({"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/order"}),
+    "trigger_schedule": Example(
+        {"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/report"}
+    ),
+    "rerun": Example({"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/order"}),
     "fork_workflow": Example({"workflow": "/shop/order", "key": "7", "step": 3}, {"id": _ID}),
     "workflows": Example(
         {"workflow": "/shop/order", "key_prefix": "7", "signal": "approved"},

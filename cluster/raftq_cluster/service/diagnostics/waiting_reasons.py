@@ -187,7 +187,7 @@ async def _snooze_reason(service: ServiceApi, task: TaskRow, now_ms: int) -> Rea
     if not (why or is_plain_snooze):
         return None
     text = f"it is snoozed for another {format_duration(task.at - now_ms)}{why}"
-    do = f"to end its snooze: {command_line('raftq release', task.id)}"
+    do = f"to end its snooze: {command_line('raftq requeue', task.id)}"
     return Reason(code="snoozed", text=text, do=do, until=task.at)
 
 

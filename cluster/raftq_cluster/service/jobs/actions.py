@@ -74,7 +74,7 @@ class _Action(ABC):
         self._obstacle: Refusal | None = None  # the first missing permission, or lack of space
         self._allowed: dict[tuple[int, str], bool] = {}  # by permissions and queue
         self._selected: dict[str, bool] = {}  # by id
-        self._reruns: list[Any] = []  # the later tasks with the request's key
+        self._replacements: list[Any] = []  # the later tasks with the request's key
         without_key = json.encode([self.permission, replace(request, idempotency_key="")])
         self._fingerprint = blake2b(without_key, digest_size=FINGERPRINT_BYTES).digest()
 
@@ -149,7 +149,7 @@ class _Action(ABC):
         request, found = self._request, dict[str, wire.Task | None].fromkeys(names)
         if request.key:
             query = wire.TasksRequest(queue=request.queue, key=request.key, omit_values=True)
-            current, *self._reruns = (await self._read("tasks", query)).tasks or [None]
+            current, *self._replacements = (await self._read("tasks", query)).tasks or [None]
             return {"": current}
         query = wire.TasksRequest(id=list(names), limit=api.MAX_IDS, omit_values=True)
         for task in (await self._read("tasks", query)).tasks:
@@ -364,12 +364,12 @@ class _Cancel(_Action):
             queues = (await self._read("queues", QueuesRequest(exact=[task.queue]))).queues
             task = replace(task, kind=next((queue.kind for queue in queues), UNSET))
         plan = rules.cancellation(task, self._request)
-        for rerun in self._reruns:  # atomically, so that none of them starts
-            more = rules.cancellation(rerun, self._request).modification
+        for replacement in self._replacements:  # atomically, so that none of them starts
+            more = rules.cancellation(replacement, self._request).modification
             if (
                 plan.modification
                 and more
-                and not (self._before and self._is_later(rerun, self._before))
+                and not (self._before and self._is_later(replacement, self._before))
             ):
                 plan.modification.changes += more.changes
         # Otherwise the outcome shows whether a workflow has started.

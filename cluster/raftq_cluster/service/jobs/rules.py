@@ -107,7 +107,7 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
     # An inbox message makes a workflow ready, but its failing step still waits for the retry.
     if task.state in ("blocked", "running") or (
-        task.state in ("waiting", "scheduled", "suspended")
+        task.state in ("waiting", "suspended")
         and queue == task.queue
         and task.reason_code != "step_failed"
     ):

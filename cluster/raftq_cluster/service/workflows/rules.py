@@ -130,7 +130,7 @@ def fork_refusal(task: wire.Task) -> str:
         if task.reason_code != "incompatible":
             return (
                 f"the workflow {task.id} has not ended: cancel it first. If it does not match the deployed code,"
-                f" let a worker find that out, and then fork it: {command_line('raftq release', task.id)}"
+                f" let a worker find that out, and then fork it: {command_line('raftq task release', task.id)}"
             )
         if task.state == "running":  # whose code may match
             return f"a worker holds the workflow {task.id}: try again"

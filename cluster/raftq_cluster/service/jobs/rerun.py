@@ -1,9 +1,10 @@
-"""Carry out the verb ``run_again``: enqueue a new job like a kept task or a record of the history, or run a schedule now.
+"""Carry out the verbs ``rerun`` and ``trigger_schedule``: enqueue a job like a kept task, a record or a schedule.
 
 It reads and modifies with the client's own permissions. The fingerprint is that of the request, so a retry gets the first
 outcome even if its source has changed or is gone.
 """
 
+from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -29,16 +30,17 @@ from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.refusals import Refusal
 
 _HAS_JOBS: Final = "its arguments include other jobs"
+_Ask = Callable[[str, wire.Document], Awaitable[Any]]
 
 
-async def run_again(
-    call: Call, client: ServiceApi, request: api.RunAgainRequest, _: Format
-) -> tuple[int, api.RunAgainReply]:
+async def enqueue_new_job(
+    call: Call, client: ServiceApi, request: api.NewJobRequest, _: Format
+) -> tuple[int, api.NewJobReply]:
     """Enqueue the new job. Raises ``Refusal``."""
     check_id(request.id)
     refusal = None
     try:
-        document = await _modification(call, client, request.id)
+        document = await _modification(call, client, request)
     except Refusal as error:
         if request.dry_run or not request.idempotency_key or error.problem().retryable:
             raise
@@ -46,38 +48,55 @@ async def run_again(
     document = replace(document, claimant=request.claimant, dry_run=request.dry_run)
     if request.dry_run:
         index, _reply = await call(client, "modify", document, "json")
-        return index, api.RunAgainReply(id="", queue=document.inserts[0].queue)
+        return index, api.NewJobReply(id="", queue=document.inserts[0].queue)
     operation = requests.modify_of(
         client, replace(document, idempotency_key=request.idempotency_key), "json"
     )
     if request.idempotency_key:
-        fingerprint = blake2b(json.encode(request), digest_size=FINGERPRINT_BYTES).digest()
+        fingerprint = blake2b(
+            json.encode([type(request).__name__, request]), digest_size=FINGERPRINT_BYTES
+        ).digest()
         operation = op.with_header(operation, fingerprint=fingerprint)
     index, (outcome,) = await client.run([operation])
     if refusal is not None and isinstance(outcome, Refused) and outcome.code == "dependency":
         raise refusal
     (task,) = responses.render_modify(index, outcome, "json").inserted
-    return index, api.RunAgainReply(id=task.id, queue=task.queue)
+    return index, api.NewJobReply(id=task.id, queue=task.queue)
 
 
-async def _modification(call: Call, client: ServiceApi, id_: str) -> wire.ModifyRequest:
+async def _modification(
+    call: Call, client: ServiceApi, request: api.NewJobRequest
+) -> wire.ModifyRequest:
     async def ask(verb: str, document: wire.Document) -> Any:
         return (await call(client, verb, document, "json"))[1]
 
-    task = next(iter((await ask("tasks", wire.TasksRequest(id=[id_]))).tasks), None)
-    if task is not None and role_of(task.queue) == "schedules":
-        schedule = _schedule_of(task)
-        if schedule.last_job and not schedule.overlap:
-            last = wire.TasksRequest(queue=schedule.queue, id=[schedule.last_job], omit_values=True)
-            others = wire.TasksRequest(queue=schedule.queue, limit=api.MAX_SEARCHED_RUNS)
-            runs = (await ask("tasks", last)).tasks or [
-                it
-                for it in (await ask("tasks", others)).tasks
-                if (it.headers or {}).get(api.SCHEDULE_HEADER) == task.id
-            ]
-            if runs:
-                raise Refusal("invalid", f"the last run, {runs[0].id}, has not ended")
-        return _run_of(task, schedule, client.new_id())
+    task = next(iter((await ask("tasks", wire.TasksRequest(id=[request.id]))).tasks), None)
+    plan = _triggered if isinstance(request, api.TriggerScheduleRequest) else _rerun
+    return await plan(ask, client, request.id, task)
+
+
+async def _triggered(
+    ask: _Ask, client: ServiceApi, id_: str, task: wire.Task | None
+) -> wire.ModifyRequest:
+    if task is None or role_of(task.queue) != "schedules":
+        raise Refusal("task_not_found", f"there is no schedule {id_}")
+    schedule = _schedule_of(task)
+    if schedule.last_job and not schedule.overlap:
+        last = wire.TasksRequest(queue=schedule.queue, id=[schedule.last_job], omit_values=True)
+        others = wire.TasksRequest(queue=schedule.queue, limit=api.MAX_SEARCHED_RUNS)
+        runs = (await ask("tasks", last)).tasks or [
+            it
+            for it in (await ask("tasks", others)).tasks
+            if (it.headers or {}).get(api.SCHEDULE_HEADER) == task.id
+        ]
+        if runs:
+            raise Refusal("invalid", f"the last run, {runs[0].id}, has not ended")
+    return _run_of(task, schedule, client.new_id())
+
+
+async def _rerun(
+    ask: _Ask, client: ServiceApi, id_: str, task: wire.Task | None
+) -> wire.ModifyRequest:
     if task is not None and is_done_queue(task.queue):
         insert = await compute(client, len(task.value or b""), lambda: _like_task(task))
         return wire.ModifyRequest(inserts=[insert])
@@ -89,7 +108,7 @@ async def _modification(call: Call, client: ServiceApi, id_: str) -> wire.Modify
 
 
 def _cannot_run(id_: str, why: str) -> Refusal:
-    return Refusal("invalid", f"{id_} cannot run again: {why}")
+    return Refusal("invalid", f"{id_} cannot be rerun: {why}")
 
 
 def _like(source: wire.Task | Record, queue: str) -> wire.Insert:

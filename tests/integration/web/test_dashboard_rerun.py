@@ -10,7 +10,7 @@ def rerun(shop: Shop, insert: Insert):
     (task,) = shop.client.put_many([insert])
     shop.client.modify(changes=[task.change(queue=f"{insert.queue}/done/gc=0", delay="1h")])
     page = shop.open(f"task.html?id={task.id}")
-    page.get_by_role("button", name="Run again").click()
+    page.get_by_role("button", name="Rerun").click()
     return page.get_by_role("status").last
 
 
@@ -35,7 +35,7 @@ def test_run_now_does_not_overlap_and_shows_failing_run(shop: Shop) -> None:
     page = shop.open("schedules.html")
     row = page.get_by_role("row", name="billing")
     for told in ("enqueued", "has not ended"):
-        row.get_by_role("button", name="Run now").click()
+        row.get_by_role("button", name="Trigger").click()
         expect(page.get_by_role("status").last).to_contain_text(told)
     (job,) = shop.client.tasks("/again/billing")
     shop.client.modify(changes=[job.change(attempt=1, err="OSError: no database")])

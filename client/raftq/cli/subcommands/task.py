@@ -1,20 +1,53 @@
-"""``raftq tasks``: list tasks."""
+"""``raftq task``: the commands for plain tasks, and among them ``list``."""
+
+from typing import Final
 
 import click
 
-from raftq.cli.commands import Subcommand
+from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.suggestions import warn_if_unknown_queue
 
+_SUBCOMMANDS: Final = {
+    "Commands": {
+        "list": Entry("task:list_tasks", "List tasks, without claiming them"),
+        "put": Entry("put", "Insert a task"),
+        "claim": Entry("claim", "Claim tasks"),
+        "renew": Entry("renew", "Extend the lease of claimed tasks"),
+        "done": Entry("done", "Delete completed tasks"),
+        "fail": Entry("fail", "Move tasks to the dead-letter queue, or retry them later"),
+        "release": Entry("release", "Give claimed tasks back"),
+        "modify": Entry("modify", "Apply several changes atomically"),
+    }
+}
+
 
 @click.command(
-    "tasks",
+    "task",
+    cls=LazyGroup,
+    sections=_SUBCOMMANDS,
+    examples=(
+        """raftq task put emails '{"to":"ada@example.org"}'""",
+        "raftq task list emails --values",
+        "raftq task claim emails | ./work-on-it | raftq task done -",
+    ),
+    invoke_without_command=True,
+)
+@click.pass_context
+def command(ctx: click.Context) -> None:
+    """Insert, claim and change tasks: the values in a queue. Jobs and workflows do not need these commands."""
+    if ctx.invoked_subcommand is None:
+        click.echo(ctx.get_help())
+
+
+@click.command(
+    "list",
     cls=Subcommand,
     examples=(
-        "raftq tasks emails",
-        "raftq tasks emails --claimant ada@laptop -o wide",
-        "raftq tasks emails -o id | xargs raftq get --",
-        "raftq tasks --after 4x2k9f01",
+        "raftq task list emails --values",
+        "raftq task list emails --claimant ada@laptop -o wide",
+        "raftq task list emails -o id | xargs raftq get --",
+        "raftq task list --after 4x2k9f01",
     ),
 )
 @click.argument("queue", required=False, default="")
@@ -33,7 +66,7 @@ from raftq.cli.suggestions import warn_if_unknown_queue
 @table_options
 @connection_options
 @click.pass_obj
-def command(  # noqa: PLR0913 - one for each option
+def list_tasks(  # noqa: PLR0913 - one for each option
     invocation: Invocation,
     queue: str,
     claimant: str,

@@ -62,7 +62,7 @@ def assert_replaced_with_logs(table: WorkflowTable, id_: str) -> None:
 
 
 @pytest.mark.parametrize("is_held", [True, False])
-def test_replaced_workflow_continues_and_the_latest_rerun_follows_it(table, is_held):
+def test_replaced_workflow_continues_and_the_latest_replacement_follows_it(table, is_held):
     if not is_held:
         change_old(table, ms=1_000)
     assert [put(table, id_).after for id_ in ("dropped", "new")] == ["old", "old"]
@@ -89,7 +89,7 @@ def test_workflow_that_is_replaced_in_its_first_claim_continues_only_with_a_jour
 
 
 @pytest.mark.parametrize("code", ["failed", "needs_fork"])
-def test_failed_workflow_is_replaced_only_by_a_rerun_and_keeps_its_journal(table, code):
+def test_failed_workflow_is_replaced_only_by_a_replacement_and_keeps_its_journal(table, code):
     fail(table, code)
     put(table, "duplicate", op.REPLACE_FAILED)
     assert taken(table) == []
@@ -98,7 +98,7 @@ def test_failed_workflow_is_replaced_only_by_a_rerun_and_keeps_its_journal(table
     assert taken(table) == ["new"]
 
 
-def test_replaced_workflow_that_fails_lets_the_rerun_start(table):
+def test_replaced_workflow_that_fails_lets_the_replacement_start(table):
     put(table, "new")
     fail(table, "failed")
     assert_replaced_with_logs(table, "old")
@@ -107,7 +107,9 @@ def test_replaced_workflow_that_fails_lets_the_rerun_start(table):
 
 @pytest.mark.parametrize("code", UNCOMPENSATED)
 @pytest.mark.parametrize("rule", [op.REPLACE, None])
-def test_workflow_with_pending_undos_stays_dead_lettered_and_blocks_the_rerun(table, rule, code):
+def test_workflow_with_pending_undos_stays_dead_lettered_and_blocks_the_replacement(
+    table, rule, code
+):
     if rule is None:
         put(table, "new")
     fail(table, code)
@@ -157,7 +159,7 @@ def test_post_by_key_skips_a_replaced_task_that_is_cancelled():
 
 
 def test_request_that_ends_the_last_running_use_frees_the_key(table):
-    """That is how a replaced workflow is forked once its rerun is deleted."""
+    """That is how a replaced workflow is forked once its replacement is deleted."""
     table.delete(put(table, "new"))
     end = change(table.task("old"), queue=DONE, arrival=op.DELAY, ms=1_000)
     table.do(modify(changes=[end], inserts=[insert_of("fork", op.FAIL)]))
@@ -165,7 +167,9 @@ def test_request_that_ends_the_last_running_use_frees_the_key(table):
 
 
 @pytest.mark.parametrize("code", UNCOMPENSATED)
-def test_cancellation_of_replaced_workflow_lets_it_run_its_undos_before_the_rerun(table, code):
+def test_cancellation_of_replaced_workflow_lets_it_run_its_undos_before_the_replacement(
+    table, code
+):
     fail(table, code)
     put(table, "new")
     table.change(table.task("old"), claimant="alice", options=op.ChangeOptions(cancel="why"))

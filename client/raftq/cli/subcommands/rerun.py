@@ -1,0 +1,32 @@
+"""``raftq rerun``: enqueue a new job like one that has ended."""
+
+import click
+
+from raftq.cli.commands import Subcommand
+from raftq.cli.invocation import Invocation, connection_options, mutation_options, yes_option
+
+
+@click.command("rerun", cls=Subcommand, examples=("raftq rerun 4x2k9f01",))
+@click.argument("id_", metavar="ID")
+@mutation_options
+@yes_option
+@connection_options
+@click.pass_obj
+def command(invocation: Invocation, id_: str) -> None:
+    """Enqueue a new job with the arguments of one that has ended, and print its id.
+
+    The old job must be kept, or be in the history. A workflow starts at its first step, and repeats all of them.
+    """
+    from raftq.cli.workflow_details import repeated_steps
+
+    with invocation.client() as client:
+        records = client.search_history(id=id_).records
+        if steps := records[0].steps if records else ():
+            invocation.say(repeated_steps(enumerate([it.name or it.kind for it in steps], 1)))
+            if not invocation.dry_run:
+                invocation.confirm(f"Rerun {id_} from step 1?")
+        key = invocation.idempotency_key
+        if new_id := client.rerun(id_, dry_run=invocation.dry_run, idempotency_key=key):
+            click.echo(new_id)
+        else:
+            invocation.say(f"dry run, nothing was changed: would rerun {id_}")
