@@ -66,6 +66,9 @@ class _Edits(Interpreter):
 
     async def _step(self, node: Node) -> Any:
         flow = self._flow.options(attempts=20 + self._release.concurrency)
+        if self._deploys.kind == "unguarded":
+            # Replay knows a step by its name and arguments, so it cannot notice that an equal one was inserted.
+            flow = flow.options(name=f"step {node.label}")
         return await flow.step(Work(self._world, node).run)
 
     def _is_patched(self, node: Node) -> bool:
