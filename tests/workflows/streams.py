@@ -1,4 +1,4 @@
-"""Let the steps and jobs of a random program emit, and check what a reader keeps, under a fault at any write."""
+"""Let the body, the steps and the jobs of a random program emit, and check what a reader keeps, under a fault at any write."""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -12,6 +12,25 @@ from tests.workflows.programs import Interpreter, Node, Program, World, generate
 from tests.workflows.simulation import Fault, Run
 
 
+class EmittingInterpreter(Interpreter):
+    """Emits when each node begins and ends. The time tells a node that a requeue repeats from its first run."""
+
+    def __init__(self, flow: Any, world: World) -> None:
+        super().__init__(flow, world)
+        self.emitted: list[Any] = []
+
+    def _emit(self, node: Node, what: str) -> None:
+        chunk = [node.label, what, round(asyncio.get_running_loop().time() * 1_000)]
+        self._flow.emit(chunk)
+        self.emitted.append(chunk)
+
+    async def run(self, node: Node) -> Any:
+        self._emit(node, "begins")
+        result = await super().run(node)
+        self._emit(node, "ends")
+        return result
+
+
 class EmittingWorld(World):
     """Each call emits a few chunks before and after its work: its label, the number of the call, and a counter."""
 
@@ -20,6 +39,7 @@ class EmittingWorld(World):
         # By label, the output of each success.
         self.succeeded = defaultdict[int, list[list[Any]]](list)
         self.used = set[int]()  # the labels of the steps whose results the body has got
+        self.bodies: dict[str, EmittingInterpreter] = {}  # the last replay of each task
         self._random, self._calls = Random(f"streams {seed}"), count()
 
     def interpreter(self, flow: Any) -> Interpreter:
@@ -33,7 +53,8 @@ class EmittingWorld(World):
                 self.used.add(command.result())
 
         flow._ask = ask
-        return super().interpreter(flow)
+        self.bodies[flow._machine._task_id] = body = EmittingInterpreter(flow, self)
+        return body
 
     async def call(self, node: Node, attempt: int) -> int:
         source = raftq.current_job() if node.kind.endswith("job") else raftq.current_step()
@@ -81,6 +102,13 @@ def kept_by_reader(events: list[raftq.StreamEvent]) -> dict[str, list[Any]]:
     return kept
 
 
+def _check_body(chunks: list[Any], body: EmittingInterpreter, *, is_requeued: bool) -> bool:
+    """Return whether a stream has each chunk of the body once. The path that a requeue has taken back adds others."""
+    if not is_requeued:
+        return chunks == body.emitted
+    return len(set(map(tuple, chunks))) == len(chunks) and all(it in chunks for it in body.emitted)
+
+
 def check_streams(seed: int, runs: int = 6) -> Counter[str]:
     """A reader keeps one attempt of each step and job, without gaps: all of its output if its result counts."""
     program, random, counts = generate(seed), Random(f"stream faults {seed}"), Counter[str]()
@@ -91,6 +119,12 @@ def check_streams(seed: int, runs: int = 6) -> Counter[str]:
         run = StreamedRun(program, fault, position, world=world, requeues=seed % 2 == 0)
         where = f"seed {seed}: {fault} write {position}"
         kept = {id_: kept_by_reader(events) for id_, events in run.streams.items()}
+        for id_, body in world.bodies.items():
+            if id_ in kept:
+                own_chunks = kept[id_].pop("", [])
+                is_exact = _check_body(own_chunks, body, is_requeued=seed % 2 == 0)
+                assert is_exact, (where, id_, own_chunks, body.emitted)
+                counts["chunks of bodies"] += len(own_chunks)
         for chunks in [chunks for steps in kept.values() for chunks in steps.values() if chunks]:
             assert chunks == [[*chunks[0][:2], at] for at in range(len(chunks))], (where, chunks)
         for step in [step for step in run.reports[-1].steps if step.state == "done"]:

@@ -113,6 +113,7 @@ class CallOptions(TypedDict, total=False):
     group: str
     keep_ms: int
     expires_ms: int
+    history: bool
     connection: Any
 
 

@@ -61,7 +61,7 @@ from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.job_header import HEADER
-from raftq.wire.names import MAX_GROUP_BYTES, dead_letter_queue
+from raftq.wire.names import HISTORY_HEADER, MAX_GROUP_BYTES, dead_letter_queue
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -71,6 +71,7 @@ MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including t
 MAX_ENQUEUED_IDS: Final = (
     10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
 )
+_HISTORY_OFF: Final = {HISTORY_HEADER: "off"}
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 
 is_worker_loading: Final = ContextVar("raftq_is_worker_loading", default=False)
@@ -121,12 +122,14 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         group: str | int | UnsetType | None = UNSET,
         keep: Duration | None = None,
         expires: Duration | None = None,
+        history: bool | None = None,
         connection: Any = None,
     ) -> Self:
         """Return a copy of the function that enqueues its jobs with these options, added to any earlier ones.
 
         A default value, such as ``key=None``, counts as not given, so it does not undo an earlier option.
-        A child or a follow-up inherits ``group`` and ``priority``; ``group=None`` and ``priority=0`` opt out.
+        A child or a follow-up inherits ``group``, ``priority`` and ``history``; ``group=None``, ``priority=0`` and
+        ``history=True`` opt out.
 
         Args:
             key: allow only one job of this function with this key at a time. If the key is in use, nothing changes,
@@ -145,6 +148,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
             expires: cancel the job if no worker has started it within this time after it was due. Default: the
                 function's ``expires``; 0: never.
+            history: False keeps the job out of the job history, for example in a bulk run. True leaves that to the
+                function's ``history``.
             connection: enqueue the job in the transaction of this PostgreSQL connection, so that it exists only if the
                 transaction commits. The cluster must store its tasks in that database. :func:`raftq.postgres.insert`
                 lists the errors.
@@ -153,6 +158,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             raise ValueError("at= cannot be combined with delay= or after=")
         if not isinstance(at, datetime | None):
             raise TypeError(f"at= is a datetime, not {at!r}")
+        if not isinstance(history, bool | None):
+            raise TypeError("history= is True or False here; the decorator sets the retention")
         if isinstance(after, Job):
             raise TypeError(_AFTER_IS_A_LIST)
         after = list(after)  # a generator can be read only once
@@ -167,6 +174,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             "at_ms": None if at is None else round(at.timestamp() * 1_000),
             "after": after or None,
             "after_any_end": after_any_end or None,
+            "history": history,
             "connection": connection,
             "priority": None if priority is UNSET else priority or 0,
             "group": None if group is UNSET else _stored_group(group),
@@ -345,6 +353,7 @@ def prepare(
         after_needs=_after_needs(options, has_parents=bool(parents)),
         key=key,
         if_key_exists="replace" if job.is_replacement else "replace_failed",
+        headers=_HISTORY_OFF if options.get("history") is False else None,
         kind="workflow" if spec.is_workflow else "job",
         expires=expires_ms / 1_000 if expires_ms else None,
         keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
@@ -411,12 +420,14 @@ def _check_replacement(options: CallOptions, config: JobConfig) -> None:
 
 
 def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task) -> Insert:
-    """Return the insert of a child or follow-up with the group and priority of ``parent``, unless it names its own."""
+    """Return the insert of a child or follow-up with what it inherits from ``parent``, unless it names its own."""
     options = options_of(function)
+    is_unrecorded = "history" not in options and parent.headers.get(HISTORY_HEADER) == "off"
     return dataclasses.replace(
         insert,
         group=options.get("group", parent.group),
         priority=options.get("priority", parent.priority),
+        headers={**(insert.headers or {}), **_HISTORY_OFF} if is_unrecorded else insert.headers,
     )
 
 

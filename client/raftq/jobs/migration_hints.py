@@ -69,6 +69,7 @@ CALL_OPTION_NAMES: Final = (
     "group",
     "keep",
     "expires",
+    "history",
     "connection",
 )
 """A copy of the keywords of ``JobFunction.options``, which cannot be imported here because it imports this module."""

@@ -20,7 +20,7 @@ class StreamEvent:
     cursor: int
     """Pass it as ``after`` to resume behind this event, in any process and on any node."""
     step: str
-    """Identifies the step of a workflow in all its attempts, such as ``"3"``; "" for a job."""
+    """Identifies the step of a workflow in all its attempts, such as ``"3"``; "" for a job, and for ``flow.emit``."""
     value: Any
     """What was emitted, as decoded JSON; None unless this is a chunk."""
     state: EndState | Literal[""]

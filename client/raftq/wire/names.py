@@ -30,6 +30,9 @@ FROM_TOKEN: Final = "token"  # noqa: S105 - no secret
 FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records
 SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 
+# The job history does not record a task that has this header with the value "off".
+HISTORY_HEADER: Final = "raftq-history"
+
 MAX_QUEUE_BYTES: Final = 256  # of a queue's name in UTF-8
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(_DONE_SUFFIX)
 MAX_GROUP_BYTES: Final = 64

@@ -30,7 +30,7 @@ class StreamRequest(Document):
 class StreamEvent(Reply, omit_defaults=True):
     """One event of a stream. To resume after it, pass its ``cursor`` as ``after``. ``at`` is the log time of its write.
 
-    - ``chunk``: the job, or the ``step`` of a workflow, has emitted ``value``.
+    - ``chunk``: the job, the workflow, or its ``step`` has emitted ``value``.
     - ``retry``: the job or the ``step`` runs again. Discard all earlier chunks with the same ``step``.
     - ``discard``: the ``step`` has failed or was cancelled, or its result was rejected. Discard its chunks likewise.
     - ``truncated``: you have missed events, because a stream keeps only its newest 16 MiB. They may have discarded chunks

@@ -14,7 +14,7 @@ deque, and everything else runs in the event loop.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -99,8 +99,9 @@ class StreamWriter:
         # A chunk, the mark of its output (None), or the future that waits for the items before it.
         self._items: deque[tuple[Output, Raw | asyncio.Future[None] | None]] = deque()
         self._offset = self._flushes = 0
-        self._is_sending = self._is_busy = False
+        self._is_sending = self._is_busy = self._is_watched = False
         self._pause: asyncio.Future[None] | None = None
+        self._turn: asyncio.Future[None] | None = None  # for which ``write_with`` waits
 
     def output(self, step: str) -> Output:
         """Return the output for a new attempt of a step."""
@@ -120,6 +121,26 @@ class StreamWriter:
     def keep(self) -> Emit:
         """Return the part of a job's commit with which its next run continues the output, which must be flushed."""
         return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
+
+    def last_part(self, chunks: Sequence[Raw]) -> Emit:
+        """Return the part with which the commit that ends the claim stores chunks. All outputs must be flushed."""
+        return Emit(self._task.id, self._task.claims, self._offset, chunks)
+
+    async def write_with(
+        self, chunks: Sequence[Raw], commit: Callable[[Emit], Awaitable[Exception | None]]
+    ) -> Exception | None:
+        """Store chunks in the caller's transaction, between two batches. ``commit`` sends it, and returns its refusal."""
+        while self._is_sending:
+            self._turn = self._loop.create_future()
+            await self._turn
+        self._is_sending = True
+        try:
+            error = await commit(self.last_part(chunks))
+            self._offset += len(chunks) if error is None else 0
+            return error
+        finally:
+            self._is_sending = False
+            self._advance()
 
     def add(self, output: Output, chunk: Raw | None) -> None:
         """Queue a chunk or a mark."""
@@ -177,7 +198,8 @@ class StreamWriter:
 
     def _send(self, batch: dict[Output, list[Raw | None]]) -> None:
         task, offset, emits = self._task, self._offset, []
-        if not offset:
+        if not self._is_watched:
+            self._is_watched = True
             self.watch(task)
         for output, items in batch.items():
             chunks = [item for item in items if item is not None]
@@ -196,7 +218,12 @@ class StreamWriter:
             for output in outputs:
                 output.error = _failure_for(error)
         self._is_sending = False
-        self._advance()
+        turn, self._turn = self._turn, None
+        if turn is None or turn.cancelled():
+            self._advance()
+        else:
+            turn.set_result(None)
+            self._loop.call_soon(self._advance)  # after the caller, who may be cancelled meanwhile
 
 
 def _failure_for(refusal: Exception) -> Exception:

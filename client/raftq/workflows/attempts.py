@@ -82,7 +82,7 @@ class CurrentStep:
         """Append a JSON value to the workflow's output, like :meth:`CurrentJob.emit`, and with the same errors.
 
         All chunks are stored before the step's result, and a replay does not repeat them. A further attempt begins with
-        a ``retry`` event for this step. A child has a stream of its own, and a fork starts with an empty one.
+        a ``retry`` event for this step. A child has a stream of its own, and a fork does not copy these chunks.
         If the body does not get the step's result, a ``discard`` event follows.
 
         Raises:

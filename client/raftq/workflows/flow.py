@@ -36,12 +36,14 @@ from raftq.jobs.job_state import with_header
 from raftq.jobs.progress import read_only
 from raftq.jobs.serialization.json_types import encode
 from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
+from raftq.jobs.streams import encode_chunk
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal.entries import SIGNAL_TIMEOUT, Kind, Row, UpdateReply
 from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
+from raftq.workflows.body_output import MapProgress
 from raftq.workflows.loop import OrderedTask
 from raftq.workflows.machine import Command, Decode, Restart, WorkflowMachine
 from raftq.workflows.map_budget import MapBudget
@@ -191,6 +193,20 @@ class BaseFlow:
         values.to_raw(encoded)  # refuses nesting that the task's value could not have
         self._check_caller()
         self._machine.progress = text
+
+    def emit(self, chunk: object) -> None:
+        """Append a JSON value to the workflow's output, which ``handle.stream()`` reads. Its event has no ``step``.
+
+        The chunk is stored exactly once, with the next journal entry: before the steps that follow it begin. It is no
+        step, so you can add and change these calls while workflows are in progress. A fork has a stream of its own,
+        in which the body's chunks begin again from the first.
+
+        Raises:
+            TypeError: the chunk is not JSON-serializable.
+            ValueError: the chunk is larger than 256 KiB, or has more than 100 levels of nesting.
+        """
+        self._check_caller()
+        self._machine.output.add(encode_chunk(chunk))
 
     def _check_caller(self) -> None:
         if not self._machine.loop.is_running():
@@ -385,6 +401,7 @@ class AsyncFlow(BaseFlow):
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: Literal[False] = False,
+        emit_progress: bool = False,
     ) -> Coroutine[Any, Any, list[R]]: ...
     @overload
     def map(
@@ -394,6 +411,7 @@ class AsyncFlow(BaseFlow):
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: bool,
+        emit_progress: bool = False,
     ) -> Coroutine[Any, Any, list[R | Exception]]: ...
     def map(
         self,
@@ -402,12 +420,17 @@ class AsyncFlow(BaseFlow):
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: bool = False,
+        emit_progress: bool = False,
     ) -> Coroutine[Any, Any, list[Any]]:
         """Run a :meth:`child` for each item, ``concurrency`` at a time, and return the results in order.
 
         After a failure, no more children begin, and the exception is raised when the others have ended. With
         ``return_exceptions``, all children run, and exceptions take the place of results. The items are copied now, and
         the children begin when you await the map. A map that has begun keeps its ``concurrency`` after a deploy.
+
+        With ``emit_progress``, it calls :meth:`emit` when it begins and as children end, with a chunk such as
+        ``{"map": "embed", "done": 40, "failed": 0, "total": 200}``. Children that end together share one chunk. ``map``
+        is the function's name, or the ``name`` of :meth:`options`.
 
         Raises:
             Reject: judging by the first results, all of them would not fit into the journal's 16 MiB.
@@ -418,13 +441,18 @@ class AsyncFlow(BaseFlow):
         if "key" in options_of(function):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
         copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
-        return self._map(function, copies, concurrency, return_exceptions=return_exceptions)
+        output = self._machine.output if emit_progress else None
+        progress = MapProgress(output, self._options.name or function.name, len(copies))
+        return self._map(
+            function, copies, concurrency, progress, return_exceptions=return_exceptions
+        )
 
     async def _map(
         self,
         function: JobFunction[..., Any],
         results: list[Any],
         concurrency: int,
+        progress: MapProgress,
         *,
         return_exceptions: bool,
     ) -> list[Any]:
@@ -434,6 +462,7 @@ class AsyncFlow(BaseFlow):
         remaining, errors = iter(enumerate(results)), list[Exception]()
         budget, counts = MapBudget(self._machine, len(results)), self._machine.children
         number = counts.begin_map(len(results))
+        progress.add()
 
         async def run_children() -> None:
             for index, item in remaining:
@@ -445,9 +474,11 @@ class AsyncFlow(BaseFlow):
                     child.row.map, child.row.items = number, 0 if index else len(results)
                     results[index] = await child
                     errors.extend(budget.errors_after(child))
+                    progress.add(done=1)
                 except Exception as error:  # noqa: BLE001 - it is returned or raised below
                     results[index] = error
                     errors.extend([] if return_exceptions else [error])
+                    progress.add(failed=1)
 
         try:
             async with asyncio.TaskGroup() as group:

@@ -7,7 +7,7 @@ entry is stored on its own, so that no result of a step is lost, and the next cl
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -27,6 +27,7 @@ from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.outages import through_outages
+from raftq.worker.streams import StreamWriter
 
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024  # and one more event; so an entry fits into a value
 FULL_STORE_WAIT_S: Final = 10.0  # for room for an entry; then the workflow leaves the worker
@@ -86,6 +87,7 @@ class Draft(NamedTuple):
     changes: Sequence[Change] = ()
     appends: Sequence[Append] = ()
     value: object = None  # a new one for the task, with its progress
+    chunks: Sequence[Raw] = ()  # of the body, for the stream
 
 
 class Bookmark(NamedTuple):
@@ -104,7 +106,9 @@ class Journal:
     this worker has replayed, or the store is full.
     """
 
-    def __init__(self, services: WorkerServices, task: Task) -> None:
+    def __init__(
+        self, services: WorkerServices, task: Task, stream_writer: Callable[[], StreamWriter]
+    ) -> None:
         self.run = ""
         self.length = self.size_bytes = 0
         self.unread = 0
@@ -115,6 +119,7 @@ class Journal:
         self.last_status = wire.Waits()  # at the claim
         self._services = services
         self._task = task
+        self._stream_writer = stream_writer
         self._start = self._end = self._inbox_start = 0
         self._deferred: tuple[Draft, Draft] | None = None
         self._last_text = b""  # of the last entry that this claim has appended
@@ -200,7 +205,13 @@ class Journal:
             RaftqError: the node has refused the request. Only without children is a full store waited for.
         """
         text = Raw(msgspec.json.encode(draft.entry))
-        error = await self._store(draft, self._parts(draft, text))
+        parts = self._parts(draft, text)
+        if draft.chunks:
+            error = await self._stream_writer().write_with(
+                draft.chunks, lambda emit: self._store(draft, replace(parts, emits=[emit]))
+            )
+        else:
+            error = await self._store(draft, parts)
         if isinstance(error, DependencyError):
             if any(part.id == self._task.id for part in error.failed):
                 raise Snooze(0)
@@ -278,6 +289,8 @@ class Journal:
         """Add the deferred entry and ``entries`` to the commit that ends the claim. A restart first empties the journal."""
         task = self._task
         parts = Modification() if self._deferred is None else self._parts(self._deferred[0])
+        if self._deferred is not None and (chunks := self._deferred[0].chunks):
+            parts = replace(parts, emits=[self._stream_writer().last_part(chunks)])
         positions = enumerate(entries, self._end + len(parts.appends))
         appends = [self._append_of(position, entry) for position, entry in positions]
         modification = replace(

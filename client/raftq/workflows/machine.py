@@ -32,6 +32,7 @@ from raftq.wire.journal.entries import Event, JournalEntry, Row
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
 from raftq.workflows import matching
+from raftq.workflows.body_output import BodyOutput
 from raftq.workflows.child_counts import ChildCounts
 from raftq.workflows.compatibility import CodeChanged, difference, for_replay
 from raftq.workflows.decoded import Decoded
@@ -149,7 +150,7 @@ class WorkflowMachine:
         self._task_id, self._inferred = id_, inferred  # see ``patch_inference``
         self.id, self.key = id_, key  # a copied journal overrides the id, up to its end
         self.children = ChildCounts(self._unfinished_children)
-        self.loop = BodyLoop(self.timer)
+        self.loop, self.output = BodyLoop(self.timer), BodyOutput()
         self._init_signals()
         self._init_patches()
         self.pending: dict[Command, None] = {}
@@ -247,6 +248,7 @@ class WorkflowMachine:
             except MisuseError as error:  # the body never waits
                 raise CodeChanged(str(error)) from None
             self._replay_commands(entry, is_superseded=index in superseded)
+            self.output.note_replayed(entry, is_superseded=index in superseded)
             self.fork_point.reach()
         self.is_replaying, self._recorded_patches = False, None
         self._drop_placeholders()
@@ -345,6 +347,8 @@ class WorkflowMachine:
         if not self.is_replaying:
             del entry.awaited[_MAX_AWAITED:]
             entry.is_deadlocked = self.is_deadlocked()
+            if self.output:
+                self.output.describe_in(entry)
             entry.decoded = self.decoded.for_entry(entry.events)
             entry.replies = self.replies.for_entry() if self.decoded.fit(entry.events) else {}
             receiving = self._receiving()
@@ -364,6 +368,7 @@ class WorkflowMachine:
     def record(self, commands: Sequence[Command], entry: JournalEntry) -> None:
         """Open the commands of an entry that has just been stored."""
         self.entries.append(entry)
+        self.output.note_stored(entry)
         self.replies.note_stored(entry.replies)
         self.decoded.note_stored(entry.decoded)
         for command, row in zip(commands, entry.commands, strict=True):

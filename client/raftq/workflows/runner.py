@@ -91,7 +91,7 @@ class Runner:
         self._header = read_header(task.value)
         keep_ms = job_state.keep_ms_of(task, spec_of(program.function).config.keep_ms) or 0
         self._machine = WorkflowMachine(program.body, task.id, task.key)
-        self._journal = Journal(services, task)
+        self._journal = Journal(services, task, channel_of(context).stream_writer)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
             program.function, program.middlewares, context, services
@@ -319,7 +319,8 @@ class Runner:
         )
 
     def _has_unstored_metadata(self) -> bool:
-        return bool(self._machine.replies.unstored or self._machine.decoded.unstored)
+        machine = self._machine
+        return bool(machine.replies.unstored or machine.decoded.unstored or machine.output)
 
     def _expects_messages(self, message_count: int) -> bool:
         """Return whether the inbox has more messages, or soon will while children end quickly. A read costs less than a replay."""
@@ -335,6 +336,8 @@ class Runner:
         if len(machine.replies.for_entry()) < len(
             machine.replies.unstored
         ) or not machine.decoded.fit(fed):
+            return False
+        if machine.output and len(machine.output.for_entry()) < len(machine.output):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
             return False  # the next journal is named after the end of this one
@@ -505,6 +508,7 @@ class Runner:
                         changes,
                         copies,
                         self._value_for(entry),
+                        self._machine.output.for_entry(),
                     )
                 )
             except RaftqError as error:
@@ -569,9 +573,11 @@ class Runner:
         inserts = self._inserts_of(commands, {})
         entry = self._entry(now_ms, fed, commands, inserts)
         childless = self._entry(now_ms, fed, _limited(commands, 0), {}) if inserts else entry
-        draft = Draft(entry, message_count, [*inserts.values()])
+        chunks = self._machine.output.for_entry()
+        draft = Draft(entry, message_count, [*inserts.values()], chunks=chunks)
         self._journal.defer(
-            draft, fallback=Draft(childless, message_count, value=self._value_for(entry))
+            draft,
+            fallback=Draft(childless, message_count, value=self._value_for(entry), chunks=chunks),
         )
         self._record(commands, entry)
 

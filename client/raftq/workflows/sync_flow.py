@@ -141,6 +141,7 @@ class Flow(BaseFlow):
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: Literal[False] = False,
+        emit_progress: bool = False,
     ) -> list[R]: ...
     @overload
     def map(
@@ -150,6 +151,7 @@ class Flow(BaseFlow):
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: bool,
+        emit_progress: bool = False,
     ) -> list[R | Exception]: ...
     def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
         """Run a child for each item, and return the results in order."""

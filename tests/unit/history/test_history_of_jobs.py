@@ -301,3 +301,36 @@ def test_log_records_of_workflow_have_its_id_and_the_attempt_of_the_step(
     formatter = logging.Formatter("%(raftq_job_id)s %(raftq_function)s %(raftq_attempt)d %(msg)s")
     lines = [formatter.format(it) for it in caplog.records if it.name == "shop"]
     assert lines == [f"{id_} order 1 step", f"{id_} order 2 step", f"{id_} order 1 body"]
+
+
+def test_option_history_false_covers_descendants_but_not_other_runs() -> None:
+    app = raftq.App("/shop")
+    notify = app.job(name="notify")(lambda _: None)
+
+    @app.job(history="30d", backoff=0)
+    def embed(who: str) -> None:
+        if not raftq.current_job().attempt:
+            raise OSError
+        raftq.current_job().then(notify, who)
+
+    @app.workflow
+    async def ingest(flow: raftq.AsyncFlow, who: str) -> None:
+        await flow.map(embed, [who])
+        await flow.child(notify.options(history=True), "always")
+
+    @app.workflow
+    async def reindex(flow: raftq.AsyncFlow) -> None:
+        await flow.map(ingest.options(priority=-1, history=False), ["night"] * 3)
+
+    with InMemoryApp(app) as jobs:
+        reindex.enqueue()
+        ingest.enqueue("upload")
+        jobs.advance("1s")
+        found = sorted((it.queue, *it.value.values()) for it in records_of(app))
+    assert found == [
+        ("/shop/embed", "upload"),
+        ("/shop/ingest", "upload"),
+        *[("/shop/notify", "always")] * 4,
+        ("/shop/notify", "upload"),
+        ("/shop/reindex",),
+    ]

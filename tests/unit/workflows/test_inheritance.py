@@ -9,12 +9,12 @@ import raftq
 
 _REFERENCE = (Path(__file__).parents[3] / "docs/reference/jobs.md").read_text("utf-8")
 TABLE = dict(re.findall(r"^\| (`[^|]*) \| (inherited|kept|none) \|$", _REFERENCE, re.MULTILINE))
-TENANT, NEITHER = ("acme", 9), ("", 0)
+TENANT, NEITHER = ("acme", 9, False), ("", 0, True)
 INHERITING = [way for way in TABLE if TABLE[way] == "inherited"]
 
 
 class Shop:
-    """Starts work in one way, from a job or workflow of the tenant. ``seen`` has the new work's group and priority."""
+    """Starts work in one way, from a job or workflow of the tenant. ``seen`` has the new work's group, priority, and whether it is recorded."""
 
     def __init__(self, app, jobs, options=None):
         self.app, self.jobs, self.seen = app, jobs, []
@@ -30,10 +30,10 @@ class Shop:
         if self.is_broken:
             raise raftq.Reject
         task = self.app.client.task(id_)
-        self.seen.append((task.group, task.priority))
+        self.seen.append((task.group, task.priority, "raftq-history" not in task.headers))
 
     def run(self, function):
-        job = function.options(group="acme", priority=9).enqueue()
+        job = function.options(group="acme", priority=9, history=False).enqueue()
         self.jobs.advance()
         return job
 
@@ -121,9 +121,10 @@ def test_new_work_has_documented_group_and_priority(app, jobs, way):
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({"group": None}, ("", 9)),
-        ({"priority": 0}, ("acme", 0)),
-        ({"group": 7, "priority": -1}, ("7", -1)),
+        ({"group": None}, ("", 9, False)),
+        ({"history": True}, ("acme", 9, True)),
+        ({"priority": 0}, ("acme", 0, False)),
+        ({"group": 7, "priority": -1}, ("7", -1, False)),
     ],
 )
 def test_options_override_what_is_inherited(app, jobs, way, options, expected):

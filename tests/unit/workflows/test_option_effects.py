@@ -79,6 +79,7 @@ TABLE = [
     ("options", "group", "g", ENQUEUES, is_stored("group", "g")),
     ("options", "keep", "2h", ENQUEUES, is_stored("keep_ms", 7_200_000)),
     ("options", "expires", "1h", ENQUEUES, is_stored("expires_ms", 3_600_000)),
+    ("options", "history", False, ENQUEUES, is_stored("headers", {"raftq-history": "off"})),
     ("options", "connection", "db", {"enqueue", "batch"}, lambda case: case.connections == ["db"]),
     *[("flow.options", name, RETRIES[name], {"flow.step"}, RETRY_EFFECTS[name]) for name in RETRIES],
     ("flow.options", "name", "other", IN_FLOW, lambda case: case.steps()[0] == "other"),

@@ -50,6 +50,11 @@ EXAMPLES = {
             SAGA.format("await flow.step(len, {'a': 1, 'b': 2})"),
         ),
     ],
+    "add, change or remove `flow.emit`, `emit_progress` or `flow.progress`": [
+        (SAGA.format(""), SAGA.format("flow.emit(1); flow.progress = 1")),
+        (SAGA.format("flow.emit(1)"), SAGA.format("flow.emit(2)")),
+        (MAP.format(2), MAP.format("2, emit_progress=True")),
+    ],
     "change a step's retry options or `timeout`": [
         (
             SAGA.format("await flow.options(attempts=3, timeout='1m').step(abs, 1)"),

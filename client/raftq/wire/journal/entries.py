@@ -351,6 +351,10 @@ class JournalEntry(Struct, omit_defaults=True):
     """The id of that fork."""
     waiting: list[list[str]] | None = None
     """The names of each ``receive`` that waits after this entry, if that has changed. Only the timeline reads it."""
+    emitted: list[str] = field(default_factory=list)
+    """The digests of the body's chunks that were added to the stream with this entry (``raftq.workflows.body_output``)."""
+    has_more_output: bool = False
+    """Whether the body has emitted further chunks, which a later entry stores."""
 
 
 class StuckReason(Struct):

@@ -374,12 +374,23 @@ def deadline_of(entries: Sequence[JournalEntry]) -> int | None:
 
 
 def _copy_of(entries: Sequence[JournalEntry], id_: str) -> list[JournalEntry]:
-    """Return the journal of the workflow ``id_`` for another task, whose replay must see the same ``flow.id``."""
+    """Return the journal of the workflow ``id_`` for another task, whose replay must see the same ``flow.id``.
+
+    That task has an empty stream, so its body emits everything again.
+    """
 
     def named(event: Event) -> Event:
         return replace(event, id=event.id or id_) if isinstance(event, wire.Start) else event
 
-    return [replace(entry, events=list(map(named, entry.events))) for entry in entries]
+    return [
+        replace(
+            entry,
+            events=list(map(named, entry.events)),
+            emitted=[],
+            has_more_output=entry.has_more_output or bool(entry.emitted),
+        )
+        for entry in entries
+    ]
 
 
 def _later_decoded(

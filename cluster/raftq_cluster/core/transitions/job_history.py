@@ -1,8 +1,14 @@
 """Report claims, attempts and ends to the job history, which is outside the state; see ``tables/history``."""
 
+from typing import Final
+
+from raftq.wire.names import HISTORY_HEADER
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
+
+_HISTORY_OFF: Final = f'"{HISTORY_HEADER}":"off"'.encode()  # headers are stored as compact JSON
 
 
 def record_claim(state: State, task: Task) -> None:
@@ -18,6 +24,8 @@ def record_event(
     retention_ms = queue.history_ms
     if queue.effective.history_ms is None and queue.name in state.docs.functions:
         retention_ms = state.docs.functions[queue.name].history_ms
+    if _HISTORY_OFF in headers_of(task.shared.optional):
+        retention_ms = 0
     count = len(state.history.events)
     state.history.add(kind, task, by, after, retention_ms)
     if task.id in state.logs and len(state.history.events) > count:

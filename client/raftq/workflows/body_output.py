@@ -1,0 +1,98 @@
+"""What a body has emitted with ``flow.emit``, and the stream does not have yet. Pure.
+
+Chunks are stored in the transaction of the next entry. So replay normally drops them, and a deploy can change them freely.
+But replay also runs code whose chunks no entry has stored: the other path after a requeue or a fork, a journal that was
+copied to a task with an empty stream, and the chunks that did not fit into an entry before a crash. So each entry has the
+digests of its chunks, and in these three cases replay keeps the chunks whose digests are missing.
+"""
+
+from collections import Counter
+from hashlib import blake2b
+from itertools import count
+from typing import Final
+
+from msgspec import Raw, json
+
+from raftq.wire.journal.entries import JournalEntry
+from raftq.worker.streams import MAX_BATCH_BYTES, MAX_BATCH_CHUNKS
+
+_DIGEST_BYTES: Final = 6
+
+
+def _digest_of(chunk: Raw) -> str:
+    return blake2b(chunk, digest_size=_DIGEST_BYTES).hexdigest()
+
+
+class BodyOutput:
+    """The unstored chunks of one workflow, oldest first."""
+
+    def __init__(self) -> None:
+        self._new: dict[int, Raw] = {}  # since the last entry
+        self._earlier: dict[int, Raw] = {}
+        self._keys = count()
+        self._unmatched = Counter[str]()  # stored digests that replay has not seen yet
+
+    def __len__(self) -> int:
+        return len(self._new) + len(self._earlier)
+
+    def add(self, chunk: Raw, replaces: int | None = None) -> int:
+        """Add a chunk, and return its key. The chunk with the key ``replaces`` is dropped, unless it is stored."""
+        if replaces is not None:
+            self._new.pop(replaces, None)
+            self._earlier.pop(replaces, None)
+        key = next(self._keys)
+        self._new[key] = chunk
+        return key
+
+    def for_entry(self) -> list[Raw]:
+        """Return the oldest chunks, as many as one entry can store."""
+        chunks, size_bytes = list[Raw](), 0
+        for chunk in (*self._earlier.values(), *self._new.values()):
+            if len(chunks) == MAX_BATCH_CHUNKS or size_bytes >= MAX_BATCH_BYTES:
+                break
+            chunks.append(chunk)
+            size_bytes += len(chunk)
+        return chunks
+
+    def describe_in(self, entry: JournalEntry) -> None:
+        """Record in an entry that it stores the chunks of :meth:`for_entry`."""
+        entry.emitted = [*map(_digest_of, self.for_entry())]
+        entry.has_more_output = len(entry.emitted) < len(self)
+
+    def note_stored(self, entry: JournalEntry) -> None:
+        """Forget the chunks of an entry that this worker has just stored."""
+        if self:
+            rest = [*self._earlier.items(), *self._new.items()][len(entry.emitted) :]
+            self._earlier, self._new = dict(rest), {}
+
+    def note_replayed(self, entry: JournalEntry, *, is_superseded: bool) -> None:
+        """Forget the chunks that the stream has, after the body has seen the events of an entry."""
+        new, self._new = self._new, {}
+        if is_superseded or entry.has_more_output:
+            self._earlier |= new
+            self._unmatched.update(entry.emitted)
+            for key, chunk in list(self._earlier.items()) if self._unmatched else ():
+                if self._unmatched[digest := _digest_of(chunk)] > 0:
+                    self._unmatched[digest] -= 1
+                    del self._earlier[key]
+            self._unmatched = +self._unmatched
+        elif entry.emitted:
+            self._earlier.clear()
+            self._unmatched.clear()
+
+
+class MapProgress:
+    """Emits the counts of a ``flow.map`` to ``output``, if there is one. An entry stores only the latest."""
+
+    def __init__(self, output: BodyOutput | None, name: str, total: int) -> None:
+        self._output, self._name, self._total = output, name, total
+        self._done = self._failed = 0
+        self._key: int | None = None
+
+    def add(self, *, done: int = 0, failed: int = 0) -> None:
+        """Count children that have ended, and emit the counts."""
+        if self._output is not None:
+            self._done, self._failed = self._done + done, self._failed + failed
+            counts = {"done": self._done, "failed": self._failed, "total": self._total}
+            chunk = Raw(json.encode({"map": self._name, **counts}))
+            self._key = self._output.add(chunk, replaces=self._key)
