@@ -35,7 +35,7 @@ from tests.swarm import moves
 from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.inbox import InboxChecker
-from tests.swarm.live_limits import LiveLimitChecker, goes_on, is_started
+from tests.swarm.live_limits import LiveLimitChecker, batch_of, goes_on, is_started
 from tests.swarm.needs import NeedChecker
 from tests.swarm.scheduling import SchedulingModel
 from tests.swarm.steps import is_finished, require
@@ -525,6 +525,7 @@ class GuaranteeChecker:
 
     def _check_claim(self, claim: op.Claim, outcome: Claimed, before: Rows) -> None:
         now_ms, resolve = self._machine.now_ms, self._machine.settings.resolve
+        batches = set[int]()
         for row in outcome.tasks:
             old, settings = before[row.id], resolve(row.queue)
             require(old.at <= now_ms and not old.after, "a task is claimed that is not ready", old)
@@ -548,11 +549,15 @@ class GuaranteeChecker:
                     or is_started(one)
                 ]
                 require(not started, "a task overtakes another in strict order", old, started)
-            self._spend(row)
+            if not batch_of(row) or batch_of(row) not in batches:
+                self._spend(row)
+            batches.add(batch_of(row))
         starts = tuple(row for row in outcome.tasks if not is_started(before[row.id]))
         self._check_batches(claim, Claimed(starts))
-        if len(outcome.tasks) < claim.limit:
-            self._scheduling.check_exhausted(claim.queues)
+        turns = len({batch_of(row) or row.id for row in outcome.tasks})
+        require(turns <= claim.limit, "a claim exceeds its limit", outcome)
+        if turns < claim.limit:
+            self._scheduling.check_exhausted(claim)
 
     def _is_strict(self, row: TaskRow) -> bool:
         return self._machine.settings.resolve(row.queue).order == "strict"
@@ -562,7 +567,8 @@ class GuaranteeChecker:
         tasks = self._machine.tasks
         for earlier, row in combinations(outcome.tasks, 2):
             if self._is_strict(row) and (earlier.queue, earlier.group) == (row.queue, row.group):
-                require(claim.batches_groups, "a claim takes two tasks in strict order", outcome)
+                is_one_call = claim.batches_groups or 0 < batch_of(row) == batch_of(earlier)
+                require(is_one_call, "a claim takes two tasks in strict order", outcome)
                 task = tasks[row.id]
                 skipped = [
                     one.id
@@ -588,11 +594,16 @@ class GuaranteeChecker:
                 self._buckets[row.queue, group] = (rate, rate.consume(empty_at_us, now_ms))
 
     def _held(self) -> list[tuple[str, str | None]]:
-        """Return the queue and group of each held or started task. A lease counts until an entry has processed its expiry."""
+        """Return the queue and group of each batch, and each other held or started task. A lease counts until an entry has processed its expiry."""
         held = [
             task for task in self._machine.tasks.values() if task.is_held() or task.shared.started
         ]
-        return [(task.queue.name, group) for task in held for group in (None, task.shared.group)]
+        slots = {
+            (task.queue.name, group, batch_of(task.row()) or task)
+            for task in held
+            for group in (None, task.shared.group)
+        }
+        return [slot[:2] for slot in slots]
 
     def _check_limits(self, before: list[Any], after: list[Any]) -> None:
         """Check that no operation raises a number of held tasks above its limit."""

@@ -1,5 +1,6 @@
 """Check which workflows count toward their queue's limits, and what a later use of its key does to a workflow."""
 
+from collections.abc import Iterable
 from itertools import starmap
 from typing import Any, NamedTuple
 
@@ -10,6 +11,16 @@ from raftq_cluster.core.outcomes import Modified, TaskRow
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm.steps import is_finished, require
+
+
+def batch_of(row: TaskRow) -> int:
+    return OptionalFields(*row.optional).batch
+
+
+def count_running(tasks: Iterable[Task]) -> int:
+    """Return how many slots of a limit the tasks of one queue take: one for each batch, and each other running task."""
+    running = [task for task in tasks if task.is_held() or task.shared.started]
+    return len({batch_of(task.row()) or task for task in running})
 
 
 def is_started(row: TaskRow) -> bool:
@@ -47,7 +58,7 @@ class LiveLimitChecker:
         for task in machine.tasks.values():
             if (task.id in machine.logs or task.is_held()) and machine.find_task(task.id):
                 row = task.row()
-                counts = task.is_held() or is_started(row)
+                counts = (task.is_held() and not batch_of(row)) or is_started(row)
                 has_journal = machine.has_journal(task)
                 self._before[task] = _Before(row, counts, has_journal, goes_on(machine, row))
 
@@ -59,7 +70,9 @@ class LiveLimitChecker:
         for task in [machine.tasks[id_] for id_ in machine.logs if machine.find_task(id_)]:
             old = self._before.get(task)
             has_place = old is not None and old.counts and old.row.queue == task.queue.name
-            expected = machine.has_journal(task) and (has_place or task.is_held())
+            expected = machine.has_journal(task) and (
+                has_place or (task.is_held() and not batch_of(task.row()))
+            )
             require(
                 is_started(task.row()) == expected,
                 "a workflow has no place, or keeps one",

@@ -5,6 +5,8 @@ the rate tokens come from the machine, because ``guarantees`` checks those.
 
 A *lane* is the tasks of one group in one queue that are started workflows, or those that are not. Lanes take turns. The
 manual does not promise whether a lane keeps its turn when its tasks change, so the model keeps a range for its position.
+
+``due_tasks`` says of which tasks a batch can be made, and ``_check_members`` which of them it must have.
 """
 
 from collections import defaultdict
@@ -15,9 +17,11 @@ from itertools import starmap
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import MAX_SNOOZE_MS
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW
+from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW, OptionalFields
+from raftq_cluster.core.handlers import batches
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.patterns import matches
@@ -25,6 +29,7 @@ from raftq_cluster.core.tables.groups import Group
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.transitions import lifecycle
 from tests.swarm.binding import HOLDER
+from tests.swarm.live_limits import batch_of, count_running
 from tests.swarm.steps import Entry, require
 
 _GROUPS: Final = ("", "g", "h", "i")
@@ -50,8 +55,19 @@ def _lane_of(task: Task) -> Lane:
     return Lane(task.queue.name, task.shared.group, task.shared.started)
 
 
-def _is_running(task: Task) -> bool:
-    return task.is_held() or task.shared.started
+def _is_per_group(queue: Queue) -> bool:
+    it = queue.effective
+    has_limit = it.order == "strict" or it.max_running_per_group or it.rate_per_group
+    return bool(it.batch_size and (it.batch_per_group or has_limit))
+
+
+def _largest_batch(task: Task) -> int:
+    """Return the size of the largest batch that a ready task may join."""
+    row, settings = task.row(), task.queue.effective
+    crashes = row.expired_leases + bool(row.claimant and row.version)
+    if crashes >= min(SUSPECT_EXPIRED_LEASES, (settings.max_expired_leases or 99) - 1):
+        return 1
+    return min(OptionalFields(*row.optional).max_batch or 1_000, settings.batch_size or 1)
 
 
 class SchedulingModel:
@@ -130,24 +146,42 @@ class SchedulingModel:
                 lanes[lane].append(task)
         if not (lanes and is_sorted):
             return [task for own in lanes.values() for task in own]
+        return self._first_in_turn(queue, lanes)
+
+    def _first_in_turn(self, queue: Queue, lanes: dict[Lane, list[Task]]) -> list[Task]:
         if queue.order == "priority":
             highest = max(task.shared.priority for own in lanes.values() for task in own)
             urgent = {
                 lane: [it for it in lanes[lane] if it.shared.priority == highest] for lane in lanes
             }
-            lanes = defaultdict(list, {lane: own for lane, own in urgent.items() if own})
+            lanes = {lane: own for lane, own in urgent.items() if own}
         longest = min(self._turns[lane].latest for lane in lanes)
         in_turn = [own for lane, own in lanes.items() if self._turns[lane].earliest <= longest]
         if queue.order == "random":
             return [task for own in in_turn for task in own]
         return [min(own, key=lambda task: task.seq) for own in in_turn]
 
+    def due_tasks(self, queue: Queue) -> dict[Lane, list[Task]]:
+        """Return the tasks of which the next batch can be made. A started workflow comes first, and alone."""
+        settings, allowed = queue.effective, self.next_tasks(queue, is_sorted=False)
+        woken = [task for task in allowed if task.shared.started]
+        lanes = defaultdict[Lane, list[Task]](list)
+        for task in woken or allowed:
+            own = [
+                it for it in allowed if _lane_of(it) == _lane_of(task) or not _is_per_group(queue)
+            ]
+            waited_ms = self._machine.now_ms - min(it.at for it in own)
+            is_full = len(own) >= (settings.batch_size or 1)
+            if woken or is_full or waited_ms >= (settings.batch_wait_ms or 0):
+                lanes[_lane_of(task)].append(task)
+        return lanes
+
     def _queue_allows(self, lane: Lane, tasks: list[Task]) -> bool:
         queue, now_ms = self._machine.queues[lane.queue], self._machine.now_ms
         settings = queue.effective
         if settings.paused or self._is_paused(lane.queue, None) or queue.has_overdue_task(now_ms):
             return False
-        is_full = settings.max_running and sum(map(_is_running, tasks)) >= settings.max_running
+        is_full = settings.max_running and count_running(tasks) >= settings.max_running
         return lane.is_started or (not is_full and queue.tokens(now_ms) > 0)
 
     def _is_open(self, lane: Lane, tasks: list[Task]) -> bool:
@@ -162,9 +196,9 @@ class SchedulingModel:
         own = [task for task in tasks if task.shared.group == lane.group]
         if settings.order == "strict":
             retrying = [it for it in own if it.pos < 0 and it.work.claims and not it.has_ended()]
-            return not (retrying or any(map(_is_running, own)))
+            return not (retrying or count_running(own))
         limit = settings.max_running_per_group
-        return limit is None or sum(map(_is_running, own)) < limit
+        return limit is None or count_running(own) < limit
 
     def observe(self, served: Lane | None = None) -> None:
         """Update the turns. A lane goes to the back when it is ``served``, and when it gets its first ready task."""
@@ -186,14 +220,73 @@ class SchedulingModel:
     @contextmanager
     def checking_claims(self) -> Iterator[None]:
         """Compare each task that is claimed in this context with the model."""
-        lease = lifecycle.lease
+        lease, lease_batch = lifecycle.lease, batches.lease_batch
         lifecycle.lease = partial(self._lease, lease)
+        batches.lease_batch = partial(self._lease_batch, lease_batch)
         try:
             yield
         finally:
-            lifecycle.lease = lease
+            lifecycle.lease, batches.lease_batch = lease, lease_batch
+
+    def _lease_batch(
+        self, lease: Any, machine: Machine, queue: Queue, *arguments: Any
+    ) -> list[TaskRow]:
+        self.observe()
+        lanes = self.due_tasks(queue)
+        require(lanes, "a batch is not due", queue.name)
+        firsts = self._first_in_turn(queue, lanes)
+        largest = {task: _largest_batch(task) for own in lanes.values() for task in own}
+        rows: list[TaskRow] = lease(machine, queue, *arguments)
+        members = [machine.tasks[row.id] for row in rows]
+        require(set(members) <= set(largest), "a batch ignores a limit or a pause", rows)
+        require(len(set(map(batch_of, rows))) == 1, "a batch has two numbers", rows)
+        if not members[0].shared.started:
+            self._check_members(queue, members, firsts, largest)
+        # Lanes go to the back in the order of their last members. A displaced member may send its lane there too.
+        self.observe()
+        for lane, turn in self._turns.items():
+            if lane.queue == queue.name and queue.order == "random":
+                self._turns[lane] = turn._replace(latest=self._clock + len(members) + 1)
+        for task in members:
+            self.observe(_lane_of(task))
+        self.observe()
+        return rows
+
+    def _check_members(
+        self, queue: Queue, members: list[Task], firsts: list[Task], largest: dict[Task, int]
+    ) -> None:
+        """Check that a batch is as large as it may be, and follows the order. ``largest`` has all due tasks."""
+        ids, size = [it.id for it in members], min(largest[task] for task in members)
+        require(len(members) <= size, "a batch is too large for a member", ids)
+        groups = [task.shared.group for task in members]
+        left = [task for task in largest if task not in members]
+        if _is_per_group(queue):
+            require(len(set(groups)) == 1, "a batch mixes groups", ids)
+            left = [task for task in left if task.shared.group == groups[0]]
+        if not self._machine.sorts_left:
+            return
+        is_random = queue.order == "random"
+        is_cut = not is_random and any(largest[task] <= len(members) for task in left)
+        require(len(members) == size or is_cut or not left, "a batch is not filled", ids)
+        require(members[0] in firsts or (is_random and size == 1), "a batch is out of turn", ids)
+        for position, task in enumerate([] if is_random else members):
+            rank = -task.shared.priority * (queue.order == "priority")
+            for later in (*members[position + 1 :], *left):
+                its_rank = -later.shared.priority * (queue.order == "priority")
+                is_same = later.shared.group == task.shared.group
+                is_ahead = (its_rank, later.seq) < (rank, task.seq) if is_same else its_rank < rank
+                require(not is_ahead, "a batch differs from the queue's order", ids, later.id)
+                served = groups[:position]
+                is_passed = (
+                    its_rank == rank
+                    and task.shared.group in served
+                    and later.shared.group not in served
+                )
+                require(is_same or not is_passed, "a batch passes over a group", ids, later.id)
 
     def _lease(self, lease: Any, machine: Machine, queue: Queue, *arguments: Any) -> Task:
+        if isinstance(arguments[-1], Task):  # ``_lease_batch`` checks it
+            return lease(machine, queue, *arguments)  # type: ignore[no-any-return]
         is_batch = isinstance(arguments[-1], Group)  # ``guarantees`` checks those
         self.observe()
         allowed, expected = self.next_tasks(queue, is_sorted=False), self.next_tasks(queue)
@@ -209,10 +302,12 @@ class SchedulingModel:
         self.observe(lanes[task])
         return task
 
-    def check_exhausted(self, names: tuple[str, ...]) -> None:
+    def check_exhausted(self, claim: op.Claim) -> None:
         """Check a claim that has got fewer tasks than it has asked for."""
-        for queue in filter(None, map(self._machine.queues.get, names)):
+        for queue in filter(None, map(self._machine.queues.get, claim.queues)):
             missed = [task.id for task in self.next_tasks(queue, is_sorted=False)]
+            if queue.name in claim.batch_queues and not self.due_tasks(queue):
+                continue
             require(not missed, "a claim misses a task that may run", missed)
 
 
@@ -293,3 +388,33 @@ class TenantDrawer:
         starts = held and task.shared.kind == WORKFLOW
         more = op.More(appends=[op.Append(task.id, 0, 0, b"1")]) if starts else ()
         return op.Modify(op.MODIFY, (), HOLDER, changes=[change], more=more)
+
+
+class BatchDrawer(TenantDrawer):
+    """Like its base class, with batches. Leases are short, so that some expire."""
+
+    def _configure(self) -> op.Configure:
+        pick = self._pick
+        return super()._configure()._replace(
+            batch_size=pick((None, 1, 2, 3, 3, 4, 4, 9)), batch_wait_ms=pick((None, 100, 600, 600)),
+            batch_per_group=pick((None, None, False, True)), max_expired_leases=pick((None,) * 5 + (2,)),
+        )  # fmt: skip
+
+    def _claim(self) -> op.Claim:
+        pick = self._pick
+        batched = pick(((), *[("/a",)] * 5))
+        return super()._claim()._replace(
+            queues=pick((("/a",), ("/a", "/b"))), lease_ms=pick((300, 30_000)), batch_queues=batched
+        )  # fmt: skip
+
+    def _finish(self) -> Any:
+        """Also renew a lease that may have expired, and restrict a task to smaller batches."""
+        pick, tasks = self._pick, list(self._machine.tasks.values())
+        members = [task for task in tasks if batch_of(task.row())]
+        if not members or self._random.random() < 0.4:
+            return super()._finish()
+        if self._random.random() < 0.3:
+            return op.Renew(op.RENEW, (), "w1", [op.Target(pick(members).id, 0)], 300)
+        options = op.ChangeOptions(max_batch=pick((0, 1, 2, 2)))
+        changes = [op.Change(it.id, 0, None, op.DELAY, 0, options=options) for it in members[: pick((1, 2, 4))]]  # fmt: skip
+        return op.Modify(op.MODIFY, (), "w1", changes=changes)

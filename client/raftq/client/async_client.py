@@ -227,6 +227,7 @@ class AsyncClient:
         lease: Duration = "30s",
         wait: Duration = 0,
         limit: int = 1,
+        batch_queues: Sequence[str] = (),
         idempotency_key: str = "",
     ) -> list[Task]:
         """Claim up to ``limit`` tasks from one or several queues, and return them.
@@ -236,6 +237,9 @@ class AsyncClient:
 
         If there is no task, the call waits for up to ``wait``, and then returns an empty list. If you retry a claim
         with its ``idempotency_key``, you get the same tasks, without those that have changed since.
+
+        From those of ``queues`` that are also in ``batch_queues``, you get batches, by the queue's ``batch_size`` and
+        ``batch_wait``. Each counts as one toward ``limit``, and its tasks have the same ``batch``.
         """
         request = documents.ClaimRequest(
             queues=list(queues),
@@ -243,6 +247,7 @@ class AsyncClient:
             lease_ms=duration_ms(lease),
             wait_ms=duration_ms(wait),
             limit=limit,
+            batch_queues=list(batch_queues),
         )
         return await self._calls.claim(request, idempotency_key)
 

@@ -500,6 +500,7 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         result=_optional_json(change.result),
         snooze=change.snooze,
         snooze_reason=change.snooze_reason,
+        max_batch=UNSET if change.max_batch is None else change.max_batch,
     )
 
 

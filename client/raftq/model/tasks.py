@@ -56,6 +56,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``cancelled`` says why the task was cancelled, and ``replaced`` that a later task has taken its key. ``duplicate``
     marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
     ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as its inbox gets a message.
+    The tasks of a queue that were claimed as one batch have the same ``batch``. For ``max_batch``, see :meth:`change`.
 
     ``kind`` is ``task``, ``job`` or ``workflow``. ``reason_code`` is the cause of ``cancelled``, or else of ``err``:
     ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
@@ -95,6 +96,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     function: str = ""
     parent: str = ""
     suspended: bool = False
+    batch: int = 0
+    max_batch: int = 0
     duplicate: bool = False
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
@@ -177,6 +180,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         result: object = UNSET,
         snooze: documents.SnoozeScope = "",
         snooze_reason: str = "",
+        max_batch: int | None = None,
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
@@ -200,6 +204,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
 
         ``snooze`` holds back the task's ``"group"`` or ``"queue"`` for the ``delay``, as the ``scope`` of
         :class:`~raftq.Snooze` does. You must have claimed the task.
+
+        ``max_batch`` is the size of the largest batch that the task may join until it moves; 0 means any.
         """
         return Change(
             id=self.id,
@@ -224,6 +230,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             result=result,
             snooze=snooze,
             snooze_reason=snooze_reason,
+            max_batch=max_batch,
             task=self,
         )
 
@@ -328,6 +335,7 @@ class Change:
     result: object = UNSET
     snooze: documents.SnoozeScope = ""
     snooze_reason: str = ""
+    max_batch: int | None = None
     task: Task | None = field(default=None, repr=False, compare=False)
     """The task before the change. It is not sent; it supplies the fields that the response leaves out."""
 

@@ -190,6 +190,7 @@ ReasonCode: TypeAlias = Literal[
     "retry",  # it has failed, and its next attempt is not due yet
     "other_code",  # it is a job that needs another version of the program (``incompatible``)
     "suspended",  # it is a workflow that waits for a signal, a child or a timer
+    "batch",  # it is ready, and waits for its batch to fill
     "delayed",  # its arrival time has not come
     "paused",  # its queue or its group is paused
     "snoozed",  # a worker has snoozed it, its queue or its group

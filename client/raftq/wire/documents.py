@@ -31,6 +31,7 @@ IdempotencyKey = Annotated[str, Meta(max_length=128)]
 Headers = Annotated[dict[str, str], Meta(max_length=64)]
 # Limited to 100, because the node compares every name with every prefix.
 Prefixes = Annotated[list[str], Meta(max_length=100)]
+MAX_BATCH_SIZE: Final = 1_000  # tasks
 MAX_CLAIM_QUEUES = 1_000
 ExactNames = Annotated[list[str], Meta(max_length=1_000)]
 Order = Literal["random", "fifo", "priority", "strict"]
@@ -119,6 +120,10 @@ class Task(TopLevelReply, kw_only=True):
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``; missing for a plain task
     parent: str | UnsetType = UNSET  # the workflow that has started the task
     suspended: bool | UnsetType = UNSET  # an inbox message makes the task ready before ``at``
+    batch: int | UnsetType = (
+        UNSET  # the same number for the tasks of a queue that were claimed as a batch
+    )
+    max_batch: int | UnsetType = UNSET  # the size of the largest batch that the task may join
     state: JobState | UnsetType = UNSET
     function: str | UnsetType = UNSET  # the work queue of a job or workflow, also after it has left
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
@@ -133,6 +138,11 @@ class ClaimRequest(Document):
     """Claim up to ``limit`` ready tasks from any of ``queues``; fewer if their values together exceed 8 MiB.
 
     A busy worker can wait with ``limit`` 0. It gets no task, but the node notices at once if the worker dies.
+
+    From those of ``queues`` that are also in ``batch_queues``, you get batches. A batch is due when the queue's
+    ``batch_size`` tasks are ready, or the oldest has been ready for its ``batch_wait_ms``. It counts as one toward
+    ``limit``, ``max_running`` and ``rate``. Its tasks are consecutive in the response, and have the same ``batch``.
+    Complete, renew and release each like any other task. A response has at most 1,000 tasks.
     """
 
     queues: Annotated[list[QueueName], Meta(min_length=1, max_length=MAX_CLAIM_QUEUES)]
@@ -140,6 +150,7 @@ class ClaimRequest(Document):
     lease_ms: LeaseMs = 30_000
     wait_ms: WaitMs = 0
     limit: Annotated[int, Meta(ge=0, le=1_000)] = 1
+    batch_queues: Annotated[list[QueueName], Meta(max_length=MAX_CLAIM_QUEUES)] = []
     idempotency_key: IdempotencyKey = ""
 
 
@@ -228,6 +239,9 @@ class Change(Document):
 
     With ``snooze``, no task of this task's group, or of its whole queue, can be claimed for ``delay_ms``, but at most a
     day. The change must release a task that you have claimed. ``snooze_reason`` explains the wait to operators.
+
+    With ``max_batch``, the task joins only batches of up to that size, until it moves or a change gives 0. Halve it after a
+    batch has failed, to find the task that is at fault.
     """
 
     id: Id
@@ -253,6 +267,7 @@ class Change(Document):
     result: Raw | UnsetType = UNSET
     snooze: SnoozeScope = ""
     snooze_reason: PauseReason = ""
+    max_batch: Annotated[int, Meta(ge=0, le=MAX_BATCH_SIZE)] | UnsetType = UNSET
 
 
 class Target(Document):

@@ -6,7 +6,7 @@ another one.
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, field
+from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import (
     Document,
@@ -186,11 +186,13 @@ class QueueDurations(Reply, kw_only=True):
     """How long tasks of the queue ``name`` had been ready when they were claimed, and how long each attempt ran.
 
     Attempts count if they were done, retried or failed, but not if their lease expired. Null means no measurements.
+    The time in which a batch fills is part of ``waited_ms``.
     """
 
     name: str
     waited_ms: Percentiles | None
     ran_ms: Percentiles | None
+    mean_batch_size: float | UnsetType = UNSET  # tasks per batch, if batches were claimed
 
 
 class DurationsReply(TopLevelReply, kw_only=True):

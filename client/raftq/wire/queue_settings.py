@@ -22,7 +22,15 @@ from typing import (
 
 from msgspec import UNSET, Meta, UnsetType, field
 
-from raftq.wire.documents import Document, IdempotencyKey, LeaseMs, Order, QueueName, TopLevelReply
+from raftq.wire.documents import (
+    MAX_BATCH_SIZE,
+    Document,
+    IdempotencyKey,
+    LeaseMs,
+    Order,
+    QueueName,
+    TopLevelReply,
+)
 from raftq.wire.durations import DAY_MS, Duration, duration_ms
 
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
@@ -32,6 +40,7 @@ INVALID_RATE_MESSAGE = "a rate is a number from 1 to 999999, and /s, /m or /h: 1
 # above.
 _Rate = Annotated[str, Meta(max_length=16, extra_json_schema={"pattern": RATE_PATTERN})] | UnsetType
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)] | UnsetType
+_BatchSize = Annotated[int, Meta(ge=1, le=MAX_BATCH_SIZE)] | UnsetType
 _Lease = LeaseMs | UnsetType
 MAX_HISTORY_MS: Final = 400 * DAY_MS
 _Retention = Annotated[int, Meta(ge=0, le=MAX_HISTORY_MS)] | UnsetType
@@ -57,6 +66,11 @@ class Settings(Document, forbid_unknown_fields=False):  # a newer node may have 
     rate: Annotated[_Rate, _doc("rate limit of claims: 100/s, 20/m, 5000/h")] = UNSET
     rate_per_group: Annotated[_Rate, _doc("rate limit of claims per group")] = UNSET
     burst: Annotated[_Count, _doc("claims that a rate limit allows at once")] = UNSET
+    batch_size: Annotated[_BatchSize, _doc("maximum number of tasks in a batch")] = UNSET
+    batch_wait_ms: Annotated[_Retention, _doc("how long a task waits for its batch to fill")] = (
+        UNSET
+    )
+    batch_per_group: Annotated[bool | UnsetType, _doc("whether each batch has one group")] = UNSET
     max_tasks: Annotated[_Count, _doc("maximum number of tasks in a queue")] = UNSET
     max_expired_leases: Annotated[
         _Count, _doc("number of consecutive expired leases after which a task fails")
@@ -80,6 +94,9 @@ class Changes(TypedDict, total=False):
     rate: str | None
     rate_per_group: str | None
     burst: int | None
+    batch_size: int | None
+    batch_wait: Duration | None
+    batch_per_group: bool | None
     max_tasks: int | None
     max_expired_leases: int | None
     lease: Duration | None
@@ -109,6 +126,8 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     - ``rate`` and ``rate_per_group`` allow ``burst`` claims at once after an idle period; by default, one second's worth.
     - Removing ``paused`` with ``only``, or setting it to false that way, also ends a worker's snooze of the whole queue.
     - For ``max_running_per_group``, ``rate_per_group`` and the order ``strict``, tasks without a group are one group.
+    - ``batch_size`` (default 1), ``batch_wait_ms`` (default 0) and ``batch_per_group`` apply only to claims with
+      ``batch_queues``. The three settings for each group imply ``batch_per_group``.
     - ``max_tasks``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
     - ``max_expired_leases``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2
       or more, because a delay that they set is stored as a lease, and its end counts as an expired lease.
@@ -148,6 +167,7 @@ _KINDS_BY_TYPE: Final[dict[object, _Kind]] = {
     Order | UnsetType: "choice",
     bool | UnsetType: "switch",
     _Count: "count",
+    _BatchSize: "count",
     _Rate: "rate",
     _Lease: "duration",
     _Retention: "retention",

@@ -46,6 +46,8 @@ class Queue(TopLevelReply, kw_only=True):
     max_expired_leases: int | UnsetType = UNSET  # how many leases of a task may expire in a row
     rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
     burst: int | UnsetType = UNSET  # how many claims these rates allow at once
+    batch_size: int | UnsetType = UNSET  # the most tasks in a batch
+    batch_due_at: int | UnsetType = UNSET  # when a batch that is filling is due; may be in the past
     snoozed_until: int | UnsetType = UNSET  # if a worker has snoozed the whole queue
     snooze_reason: str | UnsetType = UNSET
     blocked: int = 0  # the delayed tasks that wait for other tasks
@@ -55,7 +57,7 @@ class Queue(TopLevelReply, kw_only=True):
     function: str = ""  # the work queue to which this one belongs, or its own name
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``, if a worker has declared ``function``
     pool: str | UnsetType = UNSET  # the worker pool of ``function``, unless it is the default one
-    # What ``max_running`` limits: the claimed tasks and the workflows that have started. Missing if it is ``claimed``.
+    # What ``max_running`` limits: the claimed tasks or batches, and the workflows that have started. Default: ``claimed``.
     running: int | UnsetType = UNSET
     woken: int | UnsetType = (
         UNSET  # the ready tasks that are such workflows; no limit applies to them

@@ -497,6 +497,10 @@ class Backend(Protocol):
         """Return the earliest log time at which a task can become ready by itself, or None if no task will."""
         ...
 
+    def has_batch(self, queue: str) -> bool:
+        """Return whether a batch of a queue can be claimed, as of the last entry that this node has applied."""
+        ...
+
     def now_ms(self) -> int:
         """Return the log time that the next entry would carry."""
         ...

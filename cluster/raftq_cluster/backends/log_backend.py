@@ -168,6 +168,9 @@ class LogBackend(ABC):
     def next_due_ms(self) -> int | None:
         return self._machine.next_due_ms()
 
+    def has_batch(self, queue: str) -> bool:
+        return self._machine.has_batch(queue)
+
     def now_ms(self) -> int:
         """Return the clock's time, but never less than the time of the last entry."""
         return max(self._clock(), self._machine.now_ms)

@@ -66,9 +66,9 @@ class MemoryBackend(LogBackend):
             sink(index, outcomes)
 
     def is_busy(self, name: str) -> bool:
-        """Return whether a queue has a task that is claimed, or that its limits let a claim take now."""
+        """Return whether a queue has a task that is claimed, or that its limits and batch settings let a claim take now."""
         queue = self._machine.queues.get(name)
-        return queue is not None and bool(queue.held or queue.claimable_count(self.now_ms()))
+        return queue is not None and bool(queue.held or queue.has_batch(self.now_ms()))
 
     def advertise(
         self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list

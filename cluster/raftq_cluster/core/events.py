@@ -35,7 +35,7 @@ class Event(NamedTuple):
     ``queue`` is the queue in which the task was before the event, or the pattern whose settings changed. ``by`` is the
     claimant that made the change; for ``EXPIRED``, the claimant whose lease expired. For ``CLAIMED``, ``ms`` is how
     long the task had been ready. Otherwise it is the time at which the task becomes ready, and 0 means now. ``to`` is
-    the queue to which the task was moved.
+    the queue to which the task was moved. Only the ``CLAIMED`` of a batch's last task has ``batch_size``.
     """
 
     kind: int
@@ -46,6 +46,7 @@ class Event(NamedTuple):
     ms: int = 0
     to: str = ""
     error: str = ""
+    batch_size: int = 0
 
 
 def first_line(err: str) -> str:

@@ -35,6 +35,7 @@ LogName: TypeAlias = Annotated[str, ("journal", "inbox", "stream")]  # see ``log
 StreamMark: TypeAlias = Annotated[str, ("", "retry", "discard", "keep")]
 SnoozeScope: TypeAlias = Annotated[str, ("", "group", "queue")]
 Burst: TypeAlias = Annotated[int, Bounds(1, 10**9)]  # so that a bucket is full within ``Moment``
+BatchSize: TypeAlias = Annotated[int, Bounds(1, 1_000)]  # as many tasks as one claim returns
 TrimmedLog: TypeAlias = Annotated[str, ("journal", "inbox")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
 NEEDS_RESULT: Final = "result"
@@ -80,6 +81,8 @@ class OptionalFields(NamedTuple):
     )
     needs: str = ""  # the tasks whose results it takes, each as "ID@CREATED "; see ``endings.postpone_collection``
     resumed_by: Moment = 0  # of a failed child workflow; see ``endings.resumer_of``
+    batch: Count = 0  # the number of the batch in which it was claimed; see ``handlers/batches``
+    max_batch: Count = 0  # the size of the largest batch that it may join; 0 means any
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -92,6 +95,7 @@ _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
 _SUSPENDED: Final = OptionalFields._fields.index("suspended")
 _PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
 _NEEDS: Final = OptionalFields._fields.index("needs")
+_BATCH: Final = OptionalFields._fields.index("batch")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
@@ -128,6 +132,16 @@ def owes_outcome(optional: Sequence[Any]) -> bool:
 def is_started(optional: Sequence[Any]) -> bool:
     """Return ``started`` among the optional fields of a task."""
     return len(optional) > _STARTED and bool(optional[_STARTED])
+
+
+def batch_of(optional: Sequence[Any]) -> int:
+    """Return ``batch`` among the optional fields of a task; 0 if it has none."""
+    return optional[_BATCH] if len(optional) > _BATCH else 0
+
+
+def may_have_batch_fields(optional: Sequence[Any]) -> bool:
+    """Return False if a task has neither ``batch`` nor ``max_batch``. It is faster than reading them."""
+    return any(optional[_BATCH:])
 
 
 def needs_of(optional: Sequence[Any]) -> str:

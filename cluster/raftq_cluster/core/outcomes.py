@@ -362,7 +362,7 @@ class QueueStats(NamedTuple):
     blocked: int = 0  # this and the next are parts of ``delayed``
     retrying: int = 0
     kind: int = PLAIN_TASK  # that of the function to which the queue belongs
-    # What ``max_running`` limits: the claimed tasks and the started workflows. None if that equals ``claimed``.
+    # What ``max_running`` limits: the claimed tasks or batches, and the started workflows. None if it is ``claimed``.
     running: int | None = None
     woken: int | None = None  # the ready tasks that are started workflows; None if there are none
     suspended: int = 0  # another part of ``delayed``
@@ -370,6 +370,8 @@ class QueueStats(NamedTuple):
     burst: int | None = None
     snoozed_until: int | None = None  # if a worker has snoozed the whole queue
     snooze_reason: str | None = None
+    batch_size: int | None = None
+    batch_due_at: int | None = None  # if the ready tasks wait for their batch to fill
 
 
 class Pause(NamedTuple):

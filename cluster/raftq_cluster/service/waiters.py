@@ -12,6 +12,7 @@ An idle waiter gets a task in one of two ways:
   This is the usual way. The outcome arrives in ``on_handoff``.
 * *Woken*: ``on_ready`` learns that n tasks have become ready, and submits the claims of the n oldest idle waiters.
   So a thousand workers do not all try for one task. If another client was faster, the waiter keeps its place.
+  A waiter for batches is passed over while the batch is filling. The queue is reported again when the batch is due.
 
 No task must stay ready while a waiter for its queue is idle. Three rules close the gaps:
 
@@ -278,6 +279,8 @@ class Waiters:
         """Add up to ``count`` idle waiters of a queue to ``woken``, the oldest first."""
         waiting = self._by_queue.get(name, {})
         idle = filter(lambda w: not w.in_flight and w.order not in woken, waiting.values())
+        if not self._backend.has_batch(name):
+            idle = filter(lambda w: name not in w.claim.batch_queues, idle)
         for waiter in islice(idle, count):
             waiter.woken_by.append(name)
             woken[waiter.order] = waiter

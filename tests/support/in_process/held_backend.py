@@ -137,6 +137,9 @@ class HeldBackend:
     def next_due_ms(self) -> int | None:
         return self._memory.next_due_ms()
 
+    def has_batch(self, queue: str) -> bool:
+        return self._memory.has_batch(queue)
+
     def now_ms(self) -> int:
         return self._memory.now_ms()
 

@@ -154,7 +154,7 @@ def header(key: str = "", fingerprint: bytes = b"", **fields: Any) -> HeaderTupl
 
 def claim(
     *queues: str, claimant: str = "w1", lease_ms: int = LEASE_MS, limit: int = 1, serial: bool = False,
-    key: str = "", fingerprint: bytes = b"", batches_groups: bool = False,
+    key: str = "", fingerprint: bytes = b"", batches_groups: bool = False, batch_queues: tuple[str, ...] = (),
 ) -> op.Claim:  # fmt: skip
     return op.Claim(
         op.CLAIM,
@@ -165,6 +165,7 @@ def claim(
         limit,
         serial,
         batches_groups,
+        batch_queues,
     )
 
 

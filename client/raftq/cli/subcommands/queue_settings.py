@@ -107,7 +107,7 @@ def show(invocation: Invocation) -> None:
 def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: Any) -> None:
     """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting.
 
-    For --history and --retention, 0 or off turns it off, and inherit removes the setting.
+    For --history, --retention and --batch-wait, 0 or off turns it off, and inherit removes the setting.
     """
     named = {name: value for name, value in options.items() if value is not None}
     # In ``changes``, None removes a setting.

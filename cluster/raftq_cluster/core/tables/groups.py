@@ -28,11 +28,14 @@ order moves no group either.
 A started workflow (``State.note_workflow_start``) counts as held by its group until it leaves the queue. No limit may keep it from
 waking up, so when it is ready, it is in the group's *twin*: a second group of the same name, which has no limit and is
 never throttled, but is paused with the group. Twins take turns with the other groups, and have a run queue of their own.
+
+If each batch has one group (``handlers/batches``), only the groups whose batch is due take turns. ``_DueGroups`` finds
+them, so that a claim does not search through the groups that are still filling theirs.
 """
 
 from collections.abc import Iterable, Iterator
 from heapq import merge
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from sys import maxsize
 from typing import Final, Generic, TypeAlias, TypeVar
@@ -40,7 +43,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 from raftq_cluster.core.outcomes import GroupStats
 from raftq_cluster.core.tables.overhead import GROUP_BYTES, GROUPED_QUEUE_BYTES, Overhead
 from raftq_cluster.core.tables.prng import Prng
-from raftq_cluster.core.tables.sorted_list import SortedList
+from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
 from raftq_cluster.core.tables.task_lists import BUCKET_SHIFT, UNRANKED, Item, Owner, ReadyTasks
 
 T = TypeVar("T", bound=Item)
@@ -96,6 +99,24 @@ def _by_seq(group: Group[T]) -> int:
     return group.turn[1]
 
 
+def due_ms(tasks: Iterable[Item], count: int, size: int, wait_ms: int) -> int:
+    """Return from when ``count`` ready tasks, at least one, make a batch. This reads fewer than ``size`` of them."""
+    return 0 if count >= size else min([task.at for task in islice(tasks, count)]) + wait_ms
+
+
+class _DueGroups:
+    """An index of the groups that may run, by name. It is derived from them, and updated only when it is read."""
+
+    __slots__ = ("changed", "due", "filling", "size", "turns", "wait_ms")
+
+    def __init__(self, size: int, wait_ms: int, names: Iterable[str]) -> None:
+        self.size, self.wait_ms = size, wait_ms
+        self.changed = dict.fromkeys(names)  # an ordered set of the groups to index again
+        self.filling = Deadlines()  # when the batch is due; a claim moves those to ``due``
+        self.due = SortedList[tuple[tuple[int, int], str]](tuple)  # turns and names
+        self.turns: dict[str, tuple[int, int]] = {}  # with which the groups are in ``due``
+
+
 class GroupedReady(Generic[T]):
     """The ready tasks of a queue, by group. Each method that changes a group ends with ``_reposition``.
 
@@ -107,6 +128,7 @@ class GroupedReady(Generic[T]):
     """
 
     __slots__ = (
+        "_due_groups",
         "_group_count_by_load",
         "_groups",
         "_is_strict",
@@ -145,6 +167,7 @@ class GroupedReady(Generic[T]):
         self.woken_total = 0  # those of them that are in twins
         # With this, ``set_limits`` can compute ``claimable_total`` without visiting each group.
         self._group_count_by_load: dict[_Load, int] = {}
+        self._due_groups: _DueGroups | None = None  # only if each batch has one group
 
     def __len__(self) -> int:
         return self._ready_total
@@ -266,12 +289,50 @@ class GroupedReady(Generic[T]):
         """
         count = 0
         while count < limit:
-            group = self.next_group(may_start=may_start)
-            if not (more := group.ready.sort_some(limit - count)):
+            if not (more := self.sort_group(self.next_group(may_start=may_start), limit - count)):
                 break
             count += more
+        return count
+
+    def sort_group(self, group: Group[T], limit: int) -> int:
+        """Sort up to ``limit`` tasks of a group into the queue's order, and return how many."""
+        count = group.ready.sort_some(limit)
+        if count:
             self._reposition(group)
         return count
+
+    def index_batches(self, size: int, wait_ms: int) -> None:
+        """Start a new index for batches of one group each, which visits all groups. A ``size`` of 0 drops it."""
+        self._due_groups = _DueGroups(size, wait_ms, self._groups) if size else None
+
+    def batch_due_ms(self) -> int | None:
+        """Return from when a group that may run has a batch, or None if there is no such group."""
+        index = self._current_due_groups()
+        return 0 if index.turns else index.filling.next_ms()
+
+    def next_due_group(self, now_ms: int) -> Group[T]:
+        """Return the group from which the next batch is taken; there must be one. ``now_ms`` is the log time."""
+        index = self._current_due_groups()
+        for name in index.filling.take_due(now_ms, maxsize):
+            turn = index.turns[name] = self._groups[name].turn
+            index.due.add((turn, name))
+        return self._groups[index.due.first()[1]]
+
+    def _current_due_groups(self) -> _DueGroups:
+        index = self._due_groups
+        assert index is not None
+        for name in index.changed:
+            index.filling.remove(name)
+            if name in index.turns:
+                index.due.remove((index.turns.pop(name), name))
+            group = self._groups.get(name)
+            if group is None or not group.is_scheduled:
+                continue
+            if self._claimable_count(group.recorded_load):
+                ready = group.ready
+                index.filling.put(name, due_ms(ready, len(ready), index.size, index.wait_ms))
+        index.changed = {}
+        return index
 
     def drop_ranks(self) -> None:
         """Sort the run queues by sequence number alone, because the order is no longer ``priority``."""
@@ -363,6 +424,8 @@ class GroupedReady(Generic[T]):
         limit. While a group is at its limit, claims skip it and its sequence number falls behind. With that number, it
         would overtake the waiting groups.
         """
+        if self._due_groups is not None:
+            self._due_groups.changed[group.name] = None
         ready = len(group.ready)
         is_throttled = group.name in self._throttled and not group.is_twin
         if ready == 0 or is_throttled or group.name in self._paused:

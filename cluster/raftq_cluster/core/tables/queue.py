@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import Role, gc_after_ms, is_sqs_queue, role_of
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import OptionalFields, is_suspended, moved_at_of
+from raftq_cluster.core.field_types import OptionalFields, batch_of, is_suspended, moved_at_of
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.stored_value import Value
-from raftq_cluster.core.tables.groups import Group, GroupedReady
+from raftq_cluster.core.tables.groups import Group, GroupedReady, due_ms
 from raftq_cluster.core.tables.overhead import Overhead
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.rates import Rate, parse_rate
@@ -187,9 +187,13 @@ class Queue(Owner):
 
     __slots__ = (
         "_awaiting_retry",
+        "_batched",
         "_claim_counts",
         "_expiring",
         "ages",
+        "batch_per_group",
+        "batch_size",
+        "batches",
         "blocked",
         "by_age",
         "can_expire",
@@ -237,12 +241,14 @@ class Queue(Owner):
     lease_ms: int  # for claims that ask for no particular lease
     has_lease_bounds: bool
     history_ms: int  # 0 if no setting turns the history on
-    is_limited: bool  # whether any of the five limits below is set; None means no limit
+    is_limited: bool  # whether it has batches, or any of the five limits below; None means no limit
     max_tasks: int | None
     max_running: int | None
     max_running_per_group: int | None
     rate: Rate | None
     rate_per_group: Rate | None
+    batch_size: int  # 1 without that setting
+    batch_per_group: bool
 
     def __init__(
         self,
@@ -292,6 +298,8 @@ class Queue(Owner):
         self.usage = Usage()  # ``State.queue_for`` sets a shared one
         self.held = 0  # under a live lease
         self.started_unheld = 0  # the started workflows that ``held`` does not count
+        self.batches: dict[int, dict[str, int]] = {}  # by number: the held members, by group
+        self._batched = 0  # the held tasks that are in these batches
         self.blocked: set[str] = set()  # ``Timers`` keeps these three sets; see ``delayed_by``
         self.retrying: set[str] = set()
         self.suspended: set[str] = set()
@@ -317,8 +325,22 @@ class Queue(Owner):
         self.held += delta
         if task.shared.started:  # the limits count it either way
             self.started_unheld -= delta
-        elif self.groups is not None:
+            return
+        batch = batch_of(task.shared.optional)
+        is_counted = not batch or self._count_member(batch, task.shared.group, delta)
+        if is_counted and self.groups is not None:
             self.groups.add_held(task.shared.group, delta)
+
+    def _count_member(self, batch: int, group: str, delta: int) -> bool:
+        """Count a held member of a batch. Return whether it is the only one of its group there."""
+        self._batched += delta
+        members = self.batches.setdefault(batch, {})
+        before = members.pop(group, 0)
+        if before + delta:
+            members[group] = before + delta
+        elif not members:
+            del self.batches[batch]
+        return not (before and before + delta)
 
     def count_started(self, task: Task, delta: int) -> None:
         """Count a started workflow that is neither ready nor waiting; with a ``delta`` of -1, undo that."""
@@ -326,8 +348,8 @@ class Queue(Owner):
         self.started_unheld += delta
 
     def running(self) -> int:
-        """Return how many tasks count toward ``max_running``: those that are held or started."""
-        return self.held + self.started_unheld
+        """Return how many tasks count toward ``max_running``: those that are held or started. A batch counts as one."""
+        return self.held + self.started_unheld - self._batched + len(self.batches)
 
     def index_delayed(self, task: Task) -> None:
         """Put a waiting task into the set for the cause of its delay, if there is one, unless it is held."""
@@ -393,7 +415,7 @@ class Queue(Owner):
     def take_next(self, prng: Prng, now_ms: int, batch: Group[Task] | None = None) -> Task:
         """Remove and return the task that a claim gets; see ``groups``. It must exist. The caller sets its ``pos``.
 
-        ``batch`` is a result of ``next_in_batch``.
+        ``batch`` is the group to take it from, if the claim has chosen that already.
         """
         groups = self.groups
         if groups is None:
@@ -403,6 +425,13 @@ class Queue(Owner):
             task = groups.take_of(group, prng)
         self._uncount_ready(task)
         return task
+
+    def peek_next(self, batch: Group[Task] | None) -> Task | None:
+        """Return the task that ``take_next`` would while no started workflow is ready, or None if it is a random one."""
+        ready = self.ready
+        if isinstance(ready, ReadyTasks):
+            return ready.peek()
+        return (ready.next_group(may_start=True) if batch is None else batch).ready.peek()
 
     def _may_start(self, now_ms: int) -> bool:
         """Return whether a claim that is allowed can take any task. If not, it can take only a started workflow."""
@@ -550,6 +579,16 @@ class Queue(Owner):
             self.order = order
             self.order_changes += 1
             self.is_sorted = False
+        self._apply_batch_settings(effective)
+
+    def _apply_batch_settings(self, effective: SettingsRow) -> None:
+        """A limit for each group implies ``batch_per_group``. It cannot be refused, because another pattern may set it."""
+        self.batch_size = effective.batch_size or 1
+        is_separate = bool(effective.batch_per_group) or effective.has_group_limits
+        self.batch_per_group = is_separate and effective.batch_size is not None
+        if self.batch_per_group or self.groups is not None:
+            size = self.batch_size if self.batch_per_group else 0
+            self.use_groups().index_batches(size, effective.batch_wait_ms or 0)
 
     def allows_more_tasks(self, count: int) -> bool:
         """Return whether ``count`` additional tasks stay within ``max_tasks``."""
@@ -592,6 +631,25 @@ class Queue(Owner):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return min(free, self.woken() + self.allowed_starts(now_ms)) if self.is_limited else free
+
+    def eligible_count(self) -> int:
+        """Return how many ready tasks are not held back by a pause or a limit of their group."""
+        return len(self.ready) if self.groups is None else self.groups.claimable_total
+
+    def batch_due_ms(self) -> int | None:
+        """Return from when the eligible tasks make a batch, or None if there are none; see ``handlers/batches``."""
+        count = self.eligible_count()
+        if not count:
+            return None
+        if self.woken():
+            return 0
+        if self.batch_per_group:
+            return self.use_groups().batch_due_ms()
+        return due_ms(self.ready, count, self.batch_size, self.effective.batch_wait_ms or 0)
+
+    def has_batch(self, now_ms: int) -> bool:
+        """Return whether a batch can be claimed now."""
+        return self.claimable_count(now_ms) > 0 and (self.batch_due_ms() or 0) <= now_ms
 
     def woken(self) -> int:
         """Return how many started workflows are ready in groups that are not paused. No limit applies to them."""
@@ -680,7 +738,8 @@ class Queue(Owner):
             blocked=len(self.blocked),
             retrying=len(self.retrying),
             suspended=len(self.suspended),
-            running=self.running() if self.started_unheld else None,
+            running=self.running() if self.started_unheld or self.batches else None,
             woken=self.woken() or None,
             burst=self.effective.burst,
+            batch_size=self.effective.batch_size,
         )

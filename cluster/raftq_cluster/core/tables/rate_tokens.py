@@ -61,7 +61,7 @@ class RateLimits:
         # Derived from it: the same times by prefix, and an ordered set of the prefixes that have many.
         self._by_prefix: dict[str, Deadlines] = {}
         self._large: dict[str, None] = {}
-        # Queue with ready tasks but no token -> time of its next token. See ``update_waiting``.
+        # Queue with ready tasks -> time of its next token, or of its next batch. See ``update_waiting``.
         self.waiting = Deadlines()
 
         # ``handlers/group_rates`` fills and empties these two.
@@ -70,13 +70,15 @@ class RateLimits:
         self.rate_changed: dict[str, None] = {}
 
     def update_waiting(self, queue: Queue, now_ms: int) -> None:
-        """Add a queue to ``waiting`` if it has ready tasks but no token, and remove it otherwise.
+        """Add a queue to ``waiting`` if its ready tasks wait for a token or for their batch, and remove it otherwise.
 
         Call this after the queue's ready tasks, tokens or settings have changed, or waiting claims miss its next token.
         """
         due_ms = 0
         if queue.rate is not None and queue.ready and not queue.paused:
             due_ms = queue.rate.wake_ms(queue.empty_at_us)
+        if due_ms <= now_ms and queue.batch_size > 1 and not queue.paused:
+            due_ms = queue.batch_due_ms() or 0
         if due_ms > now_ms:
             self.waiting.put(queue.name, due_ms)
         else:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import MAX_LEASE_MS, prefix_of
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import Burst, Count, Order, Positive, Rate
+from raftq_cluster.core.field_types import BatchSize, Burst, Count, Order, Positive, Rate
 
 MAX_PATTERNS: Final = 1_000  # patterns with settings; limited because a listing returns them all
 LEASE_MS_DEFAULT: Final = 60_000  # for claims that name no lease; TaskQ itself gives 60 to 90 s
@@ -44,6 +44,9 @@ class SettingsRow(NamedTuple):
     history_ms: Count | None = None  # 0 turns off what a less specific pattern has turned on
     retention_ms: Count | None = None  # likewise; see ``handlers/expiry``
     burst: Burst | None = None  # the capacity of the token buckets of both rates
+    batch_size: BatchSize | None = None  # for these three, see ``handlers/batches``
+    batch_wait_ms: Count | None = None
+    batch_per_group: bool | None = None
 
     @classmethod
     def of(cls, configure: Any) -> "SettingsRow":
@@ -71,10 +74,18 @@ class SettingsRow(NamedTuple):
         """Whether any setting limits claims or the number of tasks."""
         return (
             self.max_tasks is not None
-            or self.order == "strict"
             or self.max_running is not None
-            or self.max_running_per_group is not None
             or self.rate is not None
+            or self.batch_size is not None
+            or self.has_group_limits
+        )
+
+    @property
+    def has_group_limits(self) -> bool:
+        """Whether any setting limits the claims of each group."""
+        return (
+            self.order == "strict"
+            or self.max_running_per_group is not None
             or self.rate_per_group is not None
         )
 

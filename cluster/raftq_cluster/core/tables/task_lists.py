@@ -143,6 +143,12 @@ class ReadyTasks(Generic[T]):
         self._drop(task)
         return task
 
+    def peek(self) -> T | None:
+        """Return the task that ``take`` would, or None if that is a random one."""
+        index = self._index
+        is_current = self._order_changes == self._owner.order_changes
+        return index.first() if is_current and index is not None and index.size else None
+
     def sort_some(self, limit: int) -> int:
         """Add up to ``limit`` unsorted tasks to the index, and return how many were added."""
         count = self.sorted_count()

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftq_cluster.core.events import CLAIMED, COLLECTED, DONE, INSERTED
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
-from raftq_cluster.core.field_types import WORKFLOW, as_inserted, optional_bytes
+from raftq_cluster.core.field_types import WORKFLOW, as_inserted, batch_of, optional_bytes
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.groups import Group
@@ -93,17 +93,24 @@ def lease(  # noqa: C901, PLR0912 - inlined for speed
     lease_ms: int,
     needs_serial: bool,
     batch: Group[Task] | None = None,
+    member: Task | None = None,
 ) -> Task:
     """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``batch``.
 
+    With ``member``, claim that task instead, which ``handlers/batches`` has taken from the ready ones.
     A ``lease_ms`` of 0 asks for the queue's default. EntroQ's leases are negated, because they have another
     minimum; ``clamp_lease_ms`` makes them positive.
     """
     if state.copies is not None:
         state.save_queue(queue)
-    if not queue.is_sorted and state.sorts_left and batch is None:  # a batch is sorted already
-        state.sorts_left -= queue.sort_some(state.sorts_left, state.now_ms)
-    task = queue.take_next(state.prng, state.now_ms, batch)
+    if member is None:
+        if not queue.is_sorted and state.sorts_left and batch is None:  # a batch is sorted already
+            state.sorts_left -= queue.sort_some(state.sorts_left, state.now_ms)
+        task = queue.take_next(state.prng, state.now_ms, batch)
+        if task.shared.optional and batch_of(task.shared.optional):  # its lease has expired
+            state.set_fields(task, batch=0)
+    else:
+        task = member
     state.touched.append(task.seq)
     if state.copies is not None:
         state.save(task)
@@ -135,7 +142,7 @@ def lease(  # noqa: C901, PLR0912 - inlined for speed
     if task.serial:
         queue.serials[task.serial] = task
     state.timers.add(task)
-    if queue.groups is not None or task.shared.kind == WORKFLOW:
+    if queue.groups is not None or task.shared.kind == WORKFLOW or member is not None:
         queue.count_held(task, 1)
         state.note_workflow_start(task)
     else:
@@ -165,7 +172,7 @@ def delete(
         state.timers.remove(task)
         if not has_lease:
             queue.set_retrying(task, False)
-        elif queue.groups is None:
+        elif queue.groups is None and not queue.batches:
             queue.held -= 1  # ``count_held`` inlined
         else:
             queue.count_held(task, -1)

@@ -100,12 +100,13 @@ const row = (cells, isFailed) => (task) => html`
 const FORMATTERS = { duration: formatDuration, retention: (ms) => (ms ? formatDuration(ms) : 'off'), count: exact, switch: (is) => (is ? 'yes' : 'no') }
 
 const PERCENTILES = ['p50', 'p95', 'p99']
-const timings = ({ waited_ms: waited, ran_ms: ran }) => html`
+const timings = ({ waited_ms: waited, ran_ms: ran, mean_batch_size: batchSize }) => html`
   <section class="timings" aria-label="Timings">
     <header><h2>Timings</h2><span class="note">last hour</span></header>
     ${table('plain', [['Tasks', 'sr-only'], ...PERCENTILES.map((title) => [title, 'n'])],
       [['Wait time', waited], ['Run time', ran]].map(([what, times]) => times && html`
         <tr><td class="none">${what}</td>${PERCENTILES.map((name) => html`<td class="n">${formatElapsed(times[name])}</td>`)}</tr>`))}
+    ${batchSize && html`<p class="note foot">Mean batch size: <b>${exact(Math.round(batchSize * 10) / 10)}</b>. Filling a batch counts as wait time.</p>`}
   </section>`
 
 const largestGroups = (groups) => html`
@@ -278,7 +279,7 @@ class Queue extends Page {
   async editSettings() {
     const { name, data: { settings } } = this
     const own = settings.find(({ pattern }) => pattern === name) ?? {}
-    const shown = settingsFor(name).filter(({ kind }) => kind !== 'switch') // pausing has its own button
+    const shown = settingsFor(name).filter(({ kind }) => kind !== 'switch') // pausing has its own button, and code sets batch_per_group
     const text = (value, key) => (key.endsWith('_ms') && value !== undefined ? (value ? `${value / 1000}s` : 'off') : value ?? '')
     const form = await openDialog({
       title: `Settings for ${name}`,

@@ -294,19 +294,25 @@ def _group_text(group: str) -> str:
 
 
 def _blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
-    """Return the reason if a queue's ``max_running`` or rate blocks its ready tasks; else None."""
+    """Return the reason if a queue's ``max_running``, rate or batch size blocks its ready tasks; else None."""
     name = queue.name
     running = queue.running or queue.claimed
     if queue.max_running is not None and running >= queue.max_running:
         do = f"to raise the limit: {settings_command('set', name, '--max-running NUMBER')}"
-        text = f"{_running_text(running, name)}, which is its concurrency limit"
-        text += " (workflows that wait count too)" if queue.running else ""
+        text = f"{_running_text(running, name, queue)}, which is its concurrency limit"
+        text += " (workflows that wait count too)" if queue.running and not queue.batch_size else ""
         return Reason(code="max_running", text=text, do=do)
     if queue.next_claim_at is not None and queue.next_claim_at > now_ms:
         do = f"to raise the limit: {settings_command('set', name, '--rate NUMBER/s')}"
         next_in = format_duration(queue.next_claim_at - now_ms)
         text = f"the rate limit of the queue {name} is {queue.rate}, and the next claim is allowed in {next_in}"
         return Reason(code="rate", text=text, do=do, until=queue.next_claim_at)
+    if queue.batch_due_at is not None and queue.batch_due_at > now_ms:
+        due_in = format_duration(queue.batch_due_at - now_ms)
+        text = (
+            f"the next batch of {name} starts when it has {queue.batch_size} tasks, or in {due_in}"
+        )
+        return Reason(code="batch", text=text, until=queue.batch_due_at)
     return None
 
 
@@ -328,7 +334,7 @@ def _blocking_group_limit(queue: QueueStats, stats: GroupStats, now_ms: int) -> 
         text = f"the order is strict, and another task of {group} is running or waits for its retry"
         return Reason(code="max_running_per_group", text=text)
     if limit is not None and stats.running >= limit:
-        text = f"{_running_text(stats.running, group)}, which is its concurrency limit"
+        text = f"{_running_text(stats.running, group, queue)}, which is its concurrency limit"
         return Reason(code="max_running_per_group", text=text)
     if next_at > now_ms:
         next_in = format_duration(next_at - now_ms)
@@ -361,7 +367,7 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
     # Find the task that has run longest. If this node does not know when a task was claimed, it counts as new.
     claims = [(claimed_at(row.id) or now_ms, row.id) for row in rows]
     since, oldest_id = min(claims, default=(now_ms, ""))
-    text = _running_text(queue.claimed, name)
+    text = _running_text((queue.batch_size and queue.running) or queue.claimed, name, queue)
     if any(row.expired_leases >= SUSPECT_EXPIRED_LEASES for row in rows):
         text += f" ({_ISOLATION})"
     if now_ms - since >= LONG_RUN_MS:
@@ -393,8 +399,13 @@ def restart_advice(worker: str) -> str:
     return f"start workers{where} again, and check their logs"
 
 
-def _running_text(count: int, name: str) -> str:
-    return f"1 task of {name} is running" if count == 1 else f"{count} tasks of {name} are running"
+def _running_text(count: int, name: str, queue: QueueStats) -> str:
+    one, several = ("batch", "batches") if queue.batch_size else ("task", "tasks")
+    return (
+        f"1 {one} of {name} is running"
+        if count == 1
+        else f"{count} {several} of {name} are running"
+    )
 
 
 async def unserved_queues(

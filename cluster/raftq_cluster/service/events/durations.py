@@ -18,6 +18,8 @@ from itertools import accumulate
 from math import ceil
 from typing import Final, NamedTuple
 
+from msgspec import UNSET, UnsetType
+
 from raftq.wire.events import OTHERS, Percentiles, QueueDurations
 from raftq.wire.names import prefix_of
 from raftq_cluster.observability.time_histogram import TimeHistogram
@@ -37,6 +39,7 @@ class _Quarter(NamedTuple):
     number: int  # its log time // QUARTER_MS
     waited: "array[int]"
     ran: "array[int]"
+    batches: list[int]  # how many were claimed, and how many tasks they had
 
 
 class Durations:
@@ -63,6 +66,8 @@ class Durations:
             quarter = _current_quarter(self._track(queue), at_ms)
             _add_to_buckets(quarter.waited, waited)
             _add_to_buckets(quarter.ran, ran)
+            quarter.batches[0] += len(tally.batch_sizes)
+            quarter.batches[1] += sum(tally.batch_sizes)
 
     def _track(self, queue: str) -> deque[_Quarter]:
         """Return the quarters of a queue, and mark it as recently used. If there are too many queues, forget one."""
@@ -96,15 +101,22 @@ class Durations:
                 name=name,
                 waited_ms=_percentiles([quarter.waited for quarter in recent[name]]),
                 ran_ms=_percentiles([quarter.ran for quarter in recent[name]]),
+                mean_batch_size=_mean_batch_size(recent[name]),
             )
             for name in sorted(recent)[:limit]
         ]
 
 
+def _mean_batch_size(quarters: list[_Quarter]) -> float | UnsetType:
+    batches = sum(quarter.batches[0] for quarter in quarters)
+    tasks = sum(quarter.batches[1] for quarter in quarters)
+    return round(tasks / batches, 1) if batches else UNSET
+
+
 def _current_quarter(quarters: deque[_Quarter], at_ms: int) -> _Quarter:
     number = at_ms // QUARTER_MS
     if not quarters or quarters[-1].number != number:
-        quarters.append(_Quarter(number, waited=_empty_buckets(), ran=_empty_buckets()))
+        quarters.append(_Quarter(number, _empty_buckets(), _empty_buckets(), [0, 0]))
     return quarters[-1]
 
 

@@ -16,6 +16,7 @@ MAX_QUEUES: Final = 1_000  # queues for which ``rates`` and ``durations`` keep s
 MAX_NEW_QUEUES: Final = 100  # new queues admitted each second once MAX_QUEUES is reached
 MAX_CLAIMED: Final = 100_000  # running tasks whose claim time is remembered
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
+_BATCH_SIZE: Final = ev.Event._fields.index("batch_size")
 _FAILURES: Final = frozenset({ev.RETRIED, ev.FAILED})
 # The events that tell how long a task ran. A workflow's run ends with ``RELEASED`` when it begins to wait.
 _ENDS_RUN: Final = _FAILURES | {ev.DONE, ev.RELEASED}
@@ -26,12 +27,13 @@ _ENDS_CLAIM: Final = _ENDS_RUN | {ev.MOVED, ev.DELETED, ev.COLLECTED}
 class QueueTally:
     """The events of a queue: how many of each kind, how long its tasks waited and ran, and which workers had them."""
 
-    __slots__ = ("counts", "ran_ms", "waited_ms", "workers")
+    __slots__ = ("batch_sizes", "counts", "ran_ms", "waited_ms", "workers")
 
     def __init__(self) -> None:
         self.counts = [0] * _KIND_COUNT  # indexed by kind
         self.waited_ms: list[int] = []
         self.ran_ms: list[int] = []
+        self.batch_sizes: list[int] = []
         # An ordered set of the workers that claimed a task or failed one. ``releases`` learns from it which version of
         # the workers' code ran when. Claims alone would not show that a version still ran when a long task failed.
         self.workers: dict[str, None] = {}
@@ -54,7 +56,7 @@ class Tally:
         """Count the events of an entry."""
         claimed_at = self.claimed_at
         queue: object = None  # so the first event sets ``tally``
-        # For speed, events are plain tuples that are read by position: 0 kind, 1 queue, 2 task id, 4 claimant.
+        # For speed, events are plain tuples that are read by position: 0 kind, 1 queue, 2 task id, 4 claimant, 5 ms.
         for event in events:
             if event[1] is not queue:  # most events are of the same queue as the one before
                 queue = event[1]
@@ -62,10 +64,11 @@ class Tally:
             kind = event[0]
             tally.counts[kind] += 1
             if kind == ev.CLAIMED:
-                _, _, id_, _, worker, waited_ms = event
-                claimed_at[id_] = now_ms
-                tally.waited_ms.append(waited_ms)
-                tally.workers[worker] = None
+                claimed_at[event[2]] = now_ms
+                tally.waited_ms.append(event[5])
+                tally.workers[event[4]] = None
+                if len(event) > _BATCH_SIZE:
+                    tally.batch_sizes.append(event[_BATCH_SIZE])
             elif kind in _ENDS_CLAIM:
                 began_ms = claimed_at.pop(event[2], None)
                 if began_ms is not None and kind in _ENDS_RUN:

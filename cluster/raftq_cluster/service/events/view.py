@@ -329,7 +329,7 @@ def _visible_part(event: ev.Event, grants: Grants) -> ev.Event | None:
 
 
 def _document(position: Cursor, at: int, event: ev.Event) -> Event:
-    kind, queue, id_, version, by, ms, to, error = event
+    kind, queue, id_, version, by, ms, to, error, _ = event
     is_claim = kind == ev.CLAIMED
     return Event(
         cursor=cursor_text(position),

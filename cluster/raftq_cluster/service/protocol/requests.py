@@ -70,6 +70,8 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
     for name in document.queues:
         check_queue(name, "queues")
     queues = tuple(dict.fromkeys(document.queues))
+    if document.batch_queues and not set(queues).issuperset(document.batch_queues):
+        raise Refusal("invalid", "each of batch_queues must be in queues", field="batch_queues")
     claim = op.Claim(
         op.CLAIM,
         (),  # header
@@ -78,6 +80,8 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
         document.lease_ms,
         document.limit,
         False,  # serial: whether to claim by integer id
+        False,  # batches_groups
+        tuple(dict.fromkeys(document.batch_queues)) if document.batch_queues else (),
     )
     return _with_key(document.idempotency_key, claim)
 
@@ -403,6 +407,7 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         force=document.force,
         snooze=document.snooze,
         snooze_reason=document.snooze_reason,
+        max_batch=none_if_unset(document.max_batch),
     )
     return op.Change(
         document.id,

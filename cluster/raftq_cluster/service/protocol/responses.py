@@ -74,6 +74,7 @@ def task_document(
         task.after_needs = optional.after_needs or UNSET
         task.reason_code = optional.reason_code or UNSET
         task.parent, task.suspended = optional.parent or UNSET, optional.suspended or UNSET
+        task.batch, task.max_batch = optional.batch or UNSET, optional.max_batch or UNSET
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
     if now_ms:

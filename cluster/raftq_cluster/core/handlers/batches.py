@@ -1,0 +1,93 @@
+"""Form a batch: several tasks of one queue that a claim takes together, and that count as one toward its limits.
+
+A batch is *due* when ``batch_size`` tasks may run, or the oldest of them has been ready for ``batch_wait_ms``
+(``Queue.batch_due_ms``). Until then they are ordinary ready tasks. The rule in ``tables/groups`` chooses the members.
+
+Nothing is stored for a batch but a number in the field ``batch`` of its members, which each loses with its lease.
+
+A task can be restricted to smaller batches, so that repeated failures find the guilty one: by its ``max_batch``, which
+a worker sets, or by expired leases. In a sorted order, the batch ends before a task that does not fit, which then begins
+the next one. In random order, that task displaces other members, because it might otherwise never come first.
+"""
+
+from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
+from raftq_cluster.core.field_types import OptionalFields, headers_of
+from raftq_cluster.core.handlers import group_rates
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.groups import Group
+from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.task_lists import STRICT
+from raftq_cluster.core.transitions import lifecycle
+
+
+def lease_batch(
+    state: State, queue: Queue, claimant: str, lease_ms: int, max_bytes: int
+) -> list[TaskRow]:
+    """Claim the next batch of a queue, which must have one. It ends with the task that reaches ``max_bytes``."""
+    state.save_queue(queue)
+    if queue.woken():  # a started workflow has a slot of its own already
+        twin = queue.use_groups().next_group(may_start=False)
+        return [lifecycle.lease(state, queue, claimant, lease_ms, False, twin).row()]
+    members = take_members(state, queue, max_bytes)
+    state.seq += 1  # the batch's number, which stays unique after an import or a move
+    for task in members:
+        state.set_fields(task, batch=state.seq)
+        lifecycle.lease(state, queue, claimant, lease_ms, False, None, task)
+    state.events[-1] += ("", "", len(members))  # up to ``Event.batch_size``
+    queue.consume_token(state.now_ms)
+    group_rates.consume(state, queue, members[0].shared.group)
+    return [task.row() for task in members]
+
+
+def take_members(state: State, queue: Queue, max_bytes: int) -> list[Task]:
+    """Remove the members of the next batch from the ready tasks, and return them in the queue's order."""
+    group = _due_group(state, queue) if queue.batch_per_group else None
+    members: list[Task] = []
+    limit = queue.batch_size
+    while True:
+        if group is None and not queue.is_sorted:
+            state.sorts_left -= queue.sort_some(state.sorts_left, state.now_ms)
+        following = queue.peek_next(group)
+        if following is not None and _largest_batch(following) <= len(members):
+            return members
+        task = queue.take_next(state.prng, state.now_ms, group)
+        limit = min(limit, _largest_batch(task))
+        while len(members) >= limit:
+            queue.add_ready(members.pop())
+        members.append(task)
+        max_bytes -= len(task.value) + len(task.shared.err) + len(headers_of(task.shared.optional))
+        if len(members) == limit or max_bytes <= 0 or not _has_next(queue, group):
+            return members
+
+
+def _due_group(state: State, queue: Queue) -> Group[Task]:
+    """Return the group whose turn it is among those with a due batch, sorted as far as this entry allows."""
+    groups = queue.use_groups()
+    while True:
+        group = groups.next_due_group(state.now_ms)
+        count = groups.sort_group(group, state.sorts_left)
+        if not count:
+            return group
+        state.sorts_left -= count
+
+
+def _has_next(queue: Queue, group: Group[Task] | None) -> bool:
+    if group is None:
+        return queue.eligible_count() > 0
+    ready = len(group.ready)
+    return ready > 0 and (queue.order != STRICT or group.ready.sorted_count() == ready)
+
+
+def _largest_batch(task: Task) -> int:
+    """Return the size of the largest batch that a ready task may join.
+
+    A crash lets all leases of a batch expire. So a suspect runs alone, and so does a task that the end of its next lease
+    would dead-letter.
+    """
+    queue, work = task.queue, task.work
+    expired = work.expired_leases + (1 if work.claimant and task.version else 0)
+    most = queue.effective.max_expired_leases
+    if expired >= SUSPECT_EXPIRED_LEASES or (most is not None and expired + 1 >= most):
+        return 1
+    return OptionalFields(*task.shared.optional).max_batch or queue.batch_size
