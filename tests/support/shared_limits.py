@@ -92,7 +92,7 @@ _NOT_SHARED: Final = """
     core.field_types MAX_NUMBER
     core.handlers.group_stats MAX_SCANNED
     core.handlers.parents MAX_ANCESTORS
-    core.handlers.leases MAX_CLAIM_BYTES
+    core.handlers.leases MAX_CLAIM_BYTES MAX_CLAIMED
     core.handlers.inbox MAX_UNREAD_BYTES
     core.handlers.prefix_moves MAX_DROPPED
     core.handlers.reads MAX_SCANNED MAX_ROWS MAX_TASK_BATCH

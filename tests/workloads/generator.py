@@ -213,6 +213,8 @@ class RequestGenerator:
                 del document[name]
         if not (document.get("err") or document.get("cancel")):
             document.pop("reason_code", None)
+        if "batch_queues" in document:
+            document["batch_queues"] = document["queues"][: len(document["batch_queues"])]
         if "version" in document:
             self._aim(document)
         return document

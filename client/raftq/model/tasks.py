@@ -228,11 +228,10 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             status=status,
             force=force,
             result=result,
-            snooze=snooze,
-            snooze_reason=snooze_reason,
+            snooze=snooze, snooze_reason=snooze_reason,
             max_batch=max_batch,
             task=self,
-        )
+        )  # fmt: skip
 
     def unclaim(self, *, delay: Duration = 0) -> "Change":
         """Return a change that releases a task that was never started. A first claim is then not counted.

@@ -208,7 +208,14 @@ def respect_bounds(body: dict[str, Any]) -> None:
 
 
 def respect_only(body: dict[str, Any]) -> None:
-    """Send no setting that ``only`` does not name, and a retention only for an SQS queue."""
+    """Send no setting that ``only`` does not name, a retention only for an SQS queue, and no other batch queues."""
+    for claim in (body, body.get("claim")):
+        if (
+            isinstance(claim, dict)
+            and isinstance(claim.get("batch_queues"), list)
+            and "queues" in claim
+        ):
+            claim["batch_queues"] = claim["queues"]
     if "retention_ms" in body and isinstance(body.get("pattern"), str):
         body["pattern"] = "/sqs/a"
     only = body.get("only")

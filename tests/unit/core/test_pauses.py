@@ -57,7 +57,8 @@ def test_snooze_of_queue_ends_only_when_it_is_resumed() -> None:
     table.do(snooze(table.claim_one("/a"), 10_000, "queue"))
     table.do(change_settings("/a", max_running=9))
     assert taken(table) == []
-    assert table.stats("/a")[-2:] == (table.now_ms + 10_000, "429")
+    stats = table.stats("/a")
+    assert (stats.snoozed_until, stats.snooze_reason) == (table.now_ms + 10_000, "429")
     table.do(pause("z", queue="/b"))
     table.do(change_settings("/*", "paused"))
     assert (table.ready, taken(table)) == ({"/a": 1}, ["y1"])

@@ -68,6 +68,7 @@ class Header(Struct, omit_defaults=True):
 MUST_MATCH: Final = {
     ("Append", "claims"),
     ("Change", "suspend"),
+    ("ClaimRequest", "batch_queues"),
     ("DocDepend", "key"),
     ("Emit", "claims"),
     ("Insert", "parent"),

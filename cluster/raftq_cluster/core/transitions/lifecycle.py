@@ -87,14 +87,9 @@ def insert(state: State, insert: Insert, claimant: str) -> Task:  # noqa: C901, 
 
 
 def lease(  # noqa: C901, PLR0912 - inlined for speed
-    state: State,
-    queue: Queue,
-    claimant: str,
-    lease_ms: int,
-    needs_serial: bool,
-    batch: Group[Task] | None = None,
-    member: Task | None = None,
-) -> Task:
+    state: State, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool,
+    batch: Group[Task] | None = None, member: Task | None = None,
+) -> Task:  # fmt: skip
     """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``batch``.
 
     With ``member``, claim that task instead, which ``handlers/batches`` has taken from the ready ones.
@@ -103,14 +98,12 @@ def lease(  # noqa: C901, PLR0912 - inlined for speed
     """
     if state.copies is not None:
         state.save_queue(queue)
-    if member is None:
+    if (task := member) is None:
         if not queue.is_sorted and state.sorts_left and batch is None:  # a batch is sorted already
             state.sorts_left -= queue.sort_some(state.sorts_left, state.now_ms)
         task = queue.take_next(state.prng, state.now_ms, batch)
         if task.shared.optional and batch_of(task.shared.optional):  # its lease has expired
             state.set_fields(task, batch=0)
-    else:
-        task = member
     state.touched.append(task.seq)
     if state.copies is not None:
         state.save(task)
