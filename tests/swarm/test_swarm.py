@@ -9,6 +9,7 @@ from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import (
     authorization,
+    batches,
     cancellation,
     growth,
     idempotency,
@@ -179,10 +180,31 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a late renewal ignores max_running_per_group": (
         leases._reason_lost,
-        "task.queue.group_free_slots(task.shared.group)",
+        "queue.group_free_slots(group)",
         "1",
         "too many tasks are held",
         711,
+    ),
+    "a full batch still waits": (
+        Queue.batch_due_ms,
+        "count, self.batch_size",
+        "1, self.batch_size",
+        "a claim misses",
+        83,
+    ),
+    "a batch ignores max_batch": (
+        batches.take_members,
+        "limit = min(limit, _largest_batch(task))",
+        "pass",
+        "a batch is too large",
+        7,
+    ),
+    "a batch takes no token of its group": (
+        batches.lease_batch,
+        "group_rates.consume(state, queue, members[0].shared.group)",
+        "pass",
+        "a claim exceeds a rate",
+        26,
     ),
     "a move omits the keys of deletes": (
         prefix_copy._is_needed,

@@ -208,14 +208,7 @@ def respect_bounds(body: dict[str, Any]) -> None:
 
 
 def respect_only(body: dict[str, Any]) -> None:
-    """Send no setting that ``only`` does not name, a retention only for an SQS queue, and no other batch queues."""
-    for claim in (body, body.get("claim")):
-        if (
-            isinstance(claim, dict)
-            and isinstance(claim.get("batch_queues"), list)
-            and "queues" in claim
-        ):
-            claim["batch_queues"] = claim["queues"]
+    """Send no setting that ``only`` does not name, and a retention only for an SQS queue."""
     if "retention_ms" in body and isinstance(body.get("pattern"), str):
         body["pattern"] = "/sqs/a"
     only = body.get("only")
@@ -239,6 +232,9 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
     if case.path == "/v1/settings":
         respect_bounds(case.body)
         respect_only(case.body)
+    claim = case.body.get("claim", case.body)
+    if isinstance(claim, dict) and isinstance(claim.get("batch_queues"), list):
+        claim["batch_queues"] = [it for it in claim["batch_queues"] if [it] == claim.get("queues")]
     modification = case.body.get("modify") if case.path == "/v1/modify-and-claim" else case.body
     if case.path.startswith("/v1/modify") and isinstance(modification, dict):
         drop_repeated_ids(modification, TASK_PARTS, ("id",))
