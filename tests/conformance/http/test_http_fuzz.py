@@ -207,6 +207,12 @@ def respect_bounds(body: dict[str, Any]) -> None:
         body.update(zip(names, sorted(numbers), strict=True))
 
 
+def drop_other_batch_queues(claim: Any) -> None:
+    """Ask for batches only from a queue of the claim."""
+    if isinstance(claim, dict) and isinstance(claim.get("batch_queues"), list):
+        claim["batch_queues"] = [it for it in claim["batch_queues"] if [it] == claim.get("queues")]
+
+
 def respect_only(body: dict[str, Any]) -> None:
     """Send no setting that ``only`` does not name, and a retention only for an SQS queue."""
     if "retention_ms" in body and isinstance(body.get("pattern"), str):
@@ -232,9 +238,7 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
     if case.path == "/v1/settings":
         respect_bounds(case.body)
         respect_only(case.body)
-    claim = case.body.get("claim", case.body)
-    if isinstance(claim, dict) and isinstance(claim.get("batch_queues"), list):
-        claim["batch_queues"] = [it for it in claim["batch_queues"] if [it] == claim.get("queues")]
+    drop_other_batch_queues(case.body.get("claim", case.body))
     modification = case.body.get("modify") if case.path == "/v1/modify-and-claim" else case.body
     if case.path.startswith("/v1/modify") and isinstance(modification, dict):
         drop_repeated_ids(modification, TASK_PARTS, ("id",))
