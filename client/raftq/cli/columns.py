@@ -25,6 +25,7 @@ from raftq.cli.documents import (
 from raftq.cli.times import clock_in_zone, local_clock
 from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
+from raftq.wire.worker_names import place_of
 
 if TYPE_CHECKING:
     from raftq import Doc, Task
@@ -113,19 +114,21 @@ def _number_column(name: str, header: str, *, wide: bool = False, spare: bool = 
 
 
 def task_state(task: "Task", now_ms: int) -> str:
-    """Describe a task's state as the node has reported it. One that is ready, claimed or delayed also has a time."""
+    """Describe a task's state as the node has reported it. One that is waiting, running or not due also has a time."""
     from raftq.model.tasks import has_lease
 
     if task.state in ("failed", "finished", "cancelled", "blocked", "suspended"):
         return task.state
     if task.at <= now_ms:
-        return f"ready {format_duration(now_ms - task.at)}"
+        return f"waiting {format_duration(now_ms - task.at)}"
     if task.after:  # the reply to a modification has no state
         return "blocked"
     if task.claimed_at:  # the node does not always know it
-        return f"claimed for {format_duration(now_ms - task.claimed_at)}"
+        return f"running for {format_duration(now_ms - task.claimed_at)}"
     left = format_duration(task.at - now_ms)
-    return f"claimed, {left} left" if has_lease(task, now_ms) else f"in {left}"
+    if has_lease(task, now_ms):
+        return f"running, {left} left"
+    return f"{task.state or ('retrying' if task.err else 'scheduled')} in {left}"
 
 
 def _value(row: "Task | Doc", _now_ms: int) -> str:
@@ -230,10 +233,10 @@ QUEUES: Final = TableLayout(
     columns=(
         Column("name", "QUEUE", _field("name"), min_chars=36),
         _number_column("tasks", "TASKS"),
-        _number_column("ready", "READY"),
-        _number_column("claimed", "CLAIMED"),
+        _number_column("ready", "WAITING"),
+        _number_column("claimed", "RUNNING"),
         _number_column("delayed", "DELAYED", spare=True),
-        Column("oldest_ready_at", "OLDEST READY", _oldest_ready_age, right=True, spare=True),
+        Column("oldest_ready_at", "OLDEST WAIT", _oldest_ready_age, right=True, spare=True),
         _number_column("max_claims", "MAX CLAIMS", wide=True),
         Column("order", "ORDER", _field("order"), spare=True),
         Column("paused", "STATE", _queue_state),
@@ -257,7 +260,7 @@ WORKERS: Final = TableLayout(
     noun="worker",
     key="name",
     columns=(
-        Column("name", "WORKER", _field("name")),
+        Column("name", "WORKER", lambda worker, _now_ms: printable(place_of(worker.name))),
         Column("node", "NODE", _field("node")),
         Column("last_seen_at", "LAST SEEN", _last_seen, right=True),
         Column("queues", "QUEUES", lambda worker, _now_ms: printable(" ".join(worker.queues))),

@@ -31,7 +31,7 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "workflows": Entry("workflows", "List live and ended workflows"),
         "check": Entry("check", "Check the cluster's health, for monitoring"),
-        "get": Entry("get", "Show the details of a task"),
+        "get": Entry("get", "Show a job, workflow or task, by id or key"),
         "history": Entry("history", "Search the jobs that have ended"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),

@@ -85,14 +85,10 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     state = task_state(task, now_ms)
     is_blocked_or_ready = task.after or task.at <= now_ms
     is_in_progress = task.kind == "workflow" and task.claims and not is_blocked_or_ready
-    if task.state == "waiting" and task.kind in ("job", "workflow"):
-        state = state.replace("ready", "waiting")
     if reason.code == "failed":
         state = "failed"
     elif is_blocked_or_ready or is_in_progress or reason.code == "snoozed":
         state = f"{state if is_blocked_or_ready else task.state}: {printable(reason.text)}"
-    elif not has_lease(task, now_ms):
-        state = f"waiting, due {state}"
     yield "state", state
     if reason.do:
         yield "next", printable(reason.do)

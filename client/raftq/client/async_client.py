@@ -759,13 +759,15 @@ class AsyncClient:
         group: str = "",
         key_prefix: str = "",
         signal: str = "",
+        top_level: bool = False,
         limit: int = 100,
         cursor: str = "",
     ) -> WorkflowPage:
         """List up to ``limit`` live and ended workflows that match all given filters, the newest first.
 
         ``workflow`` is a function, such as ``/shop/order``; the default is all that you may read. ``signal`` selects those
-        that wait for a signal of this name, or with ``*`` for any. For more, pass ``next`` of the result as ``cursor``.
+        that wait for a signal of this name, or with ``*`` for any. ``top_level`` leaves out children. For more,
+        pass ``next`` of the result as ``cursor``.
 
         With ``id``, or ``workflow`` and ``key``, the list has at most one workflow, which includes its steps and signals.
         That does not look in the job history.
@@ -778,6 +780,7 @@ class AsyncClient:
             group=group,
             key_prefix=key_prefix,
             signal=signal,
+            top_level=top_level,
             cursor=cursor,
         )
         found = WorkflowPage()

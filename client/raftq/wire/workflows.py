@@ -151,7 +151,7 @@ class WorkflowsRequest(WorkflowSelection):
 
     The list has each live and each ended workflow once, the newest first, also those that only the job history still
     has. They must match all filters that you give: the function ``workflow`` (default: all that you may read), ``state``,
-    ``group``, ``key_prefix``, and the ``signal`` that they wait for (``*`` for any).
+    ``group``, ``key_prefix``, and the ``signal`` that they wait for (``*`` for any). ``top_level`` leaves out children.
 
     Send ``next`` of a response as ``cursor``, with the same filters. A workflow keeps its position when its state changes,
     so none is skipped or repeated. A page can be short or empty without being the last one.
@@ -161,6 +161,7 @@ class WorkflowsRequest(WorkflowSelection):
     group: Annotated[str, Meta(max_length=64, pattern=WITHOUT_NUL)] = ""
     key_prefix: TaskKey = ""
     signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    top_level: bool = False
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
     cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[^\x00-\x20]{0,64})?\Z")] = ""
 

@@ -94,6 +94,7 @@ _STARTED: Final = OptionalFields._fields.index("started")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
 _SUSPENDED: Final = OptionalFields._fields.index("suspended")
 _PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
+_PARENT: Final = OptionalFields._fields.index("parent")
 _NEEDS: Final = OptionalFields._fields.index("needs")
 _BATCH: Final = OptionalFields._fields.index("batch")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
@@ -122,6 +123,11 @@ def reason_code_of(optional: Sequence[Any]) -> str:
 def is_suspended(optional: Sequence[Any]) -> bool:
     """Return ``suspended`` among the optional fields of a task."""
     return optional[_SUSPENDED] if len(optional) > _SUSPENDED else False
+
+
+def is_child(optional: Sequence[Any]) -> bool:
+    """Return whether the optional fields are those of a task that a workflow has started as its child."""
+    return len(optional) > _PARENT and optional[_PARENT] != ""
 
 
 def owes_outcome(optional: Sequence[Any]) -> bool:

@@ -121,6 +121,7 @@ class Workflows(NamedTuple):
     key_prefix: str = ""
     status_part: bytes = b""
     max_bytes: int = MAX_PAGE_BYTES
+    top_level: bool = False  # only those without a parent
 
 
 class Groups(NamedTuple):

@@ -67,7 +67,7 @@ class Row(NamedTuple):
     result: str = ""
     details: str = ""
     task_group: str = ""
-    is_workflow: int = 0  # 1 in the record of a workflow
+    is_workflow: int = 0  # in the record of a workflow: 2 if it is a child, and otherwise 1
 
 
 class Details(Struct, omit_defaults=True):
@@ -185,7 +185,8 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()
     key, group = key.replace("\0", " "), task.group.replace("\0", " ")
-    return outcome, error, (key, text, result, details_text, group, int(task.kind == WORKFLOW))
+    is_workflow = 1 + bool(details.parent) if task.kind == WORKFLOW else 0
+    return outcome, error, (key, text, result, details_text, group, is_workflow)
 
 
 def _headers(text: bytes, details: Details) -> dict[str, str]:

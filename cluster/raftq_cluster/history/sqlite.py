@@ -46,7 +46,7 @@ CREATE INDEX IF NOT EXISTS history_queue ON history (queue, ended);
 CREATE INDEX IF NOT EXISTS history_id ON history (id, ended);
 CREATE INDEX IF NOT EXISTS history_key ON history (key, ended) WHERE key <> '';
 CREATE INDEX IF NOT EXISTS history_outcome ON history (outcome, ended) WHERE outcome > 0;
-CREATE INDEX IF NOT EXISTS history_workflows ON history (created, id) WHERE is_workflow = 1;
+CREATE INDEX IF NOT EXISTS history_workflows ON history (created, id) WHERE is_workflow > 0;
 CREATE TABLE IF NOT EXISTS history_stats (
     queue TEXT, hour INTEGER, outcome INTEGER, ran_ms INTEGER, tasks INTEGER, expires INTEGER,
     PRIMARY KEY (queue, hour, outcome, ran_ms)

@@ -13,7 +13,7 @@ from raftq_cluster.history.search import Condition, select
 
 Position: TypeAlias = tuple[int, str]  # ``Row.created`` and ``Row.id``
 
-_INDEXED: Final[Condition] = ("is_workflow = 1", ())  # the condition of the partial index
+_INDEXED: Final[Condition] = ("is_workflow > 0", ())  # the condition of the partial index
 # A workflow that is requeued gets another record when it ends again.
 _IS_LAST: Final = (
     "NOT EXISTS (SELECT 1 FROM raftq.history AS later WHERE later.id = history.id"  # noqa: S608 - constants
@@ -62,6 +62,8 @@ def _filters(request: WorkflowsRequest, patterns: Sequence[str] | None) -> list[
         filters.append(("queue || '' = ?", [request.workflow]))
     if request.state:
         filters.append((f"outcome + 0 = {OUTCOMES.index(request.state)}", ()))
+    if request.top_level:
+        filters.append(("is_workflow + 0 = 1", ()))
     if request.group:
         filters.append(("task_group = ?", [request.group]))
     if request.key_prefix:
@@ -76,7 +78,7 @@ def _by_key(prefix: str) -> SqlGenerator[list[Condition]]:
     rest = f"LIMIT 1 OFFSET {search.MAX_EXAMINED_ROWS}"
     if not prefix or (yield select("1", [in_range], rest)):
         return []
-    return [in_range, ("is_workflow + 0 = 1", ())]
+    return [in_range, ("is_workflow + 0 > 0", ())]
 
 
 def _between(created: str, since: int, before: Position) -> Condition:

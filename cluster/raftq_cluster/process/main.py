@@ -37,8 +37,8 @@ _TERMINAL_HINTS: Final = """
 This node serves until Ctrl-C. Its dashboard is at {scheme}://{http}/ui/
 
   raftq task put emails 1    inserts a task, from another terminal
-  raftqd dev            starts a node with a worker and some tasks instead, to look around
-  raftqd --help         lists the settings
+  raftqd dev                 starts a node with a worker and some tasks instead, to look around
+  raftqd --help              lists the settings
 """
 
 _log = structlog.get_logger(__name__)

@@ -11,6 +11,7 @@ from msgspec import UNSET, Raw, UnsetType, json
 from raftq.wire import history as wire
 from raftq.wire.durations import HOUR_MS
 from raftq.wire.formats import Format, value_from_json
+from raftq.wire.worker_names import release_of
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
@@ -24,7 +25,6 @@ from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.workers import release_of
 
 MAX_PERIODS: Final = 1_000
 MAX_GAPS: Final = 100  # in a response; the newest ones

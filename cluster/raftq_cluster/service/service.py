@@ -28,6 +28,7 @@ from typing import Final, TypeVar
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
+from raftq.wire.worker_names import is_process
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.api import (
     Backend,
@@ -65,7 +66,7 @@ from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.waiters import Waiters
-from raftq_cluster.service.workers import is_process
+from raftq_cluster.service.workers import without_outdated
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
 MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
@@ -451,7 +452,7 @@ class Service:
                 key = (worker.name, worker.queues) if is_running else worker
                 if key not in latest or latest[key][1].last_seen_at < worker.last_seen_at:
                     latest[key] = "" if worker.ended_at else member.id, worker
-        return list(latest.values())
+        return without_outdated(list(latest.values()))
 
     async def can_commit(self) -> bool:
         """Return whether the cluster can commit a write now, by writing an empty entry. Success is cached for 1 s."""

@@ -12,17 +12,14 @@ loses its own list when it restarts.
 
 A token that fills the table loses its own oldest workers. The list that nodes exchange has no tokens, so it is shared
 out by prefix. If a running worker is missing for either reason, the node has a warning.
-
-A client's name gives its host, process id and release: "vm-1.4711.0123abcd" or, with a release,
-"vm-1.4711.0123abcd+2.4.1". The ``raftq`` command calls itself "ada@vm-1".
 """
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
 from raftq.wire.names import prefix_of
+from raftq.wire.worker_names import is_process
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.service.quotas.fair_lru import FairLru, K
@@ -39,10 +36,6 @@ MAX_NAMES: Final = 5_000
 WARNING_MS: Final = (
     60_000  # how long the warning lasts; a missing worker claims again within this time
 )
-_parse_name: Final = re.compile(
-    r".*@(?P<host_of_user>.+)"  # USER@HOST
-    r"|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?"  # HOST.PID.RANDOM+RELEASE
-).fullmatch
 
 
 class Wait:
@@ -172,28 +165,20 @@ def _evicted(items: Iterable[tuple[K, tuple[str, ...], int]], max_weight: int) -
     return evicted
 
 
-def is_process(name: str) -> bool:
-    """Return whether a name identifies a single process, so that no later worker can have the same name."""
-    match = _parse_name(name)
-    return match is not None and match["process"] is not None
-
-
-def host_of(name: str) -> str:
-    """Return the host of a client; "" if its name contains none."""
-    match = _parse_name(name)
-    return (match["host_of_user"] or match["host"]) if match else ""
-
-
-def place_of(worker: str) -> str:
-    """Return a description such as "process 4711 on vm-1", or the name itself if it has another form."""
-    match = _parse_name(worker)
-    if match is None or not match["process"]:
-        return worker
-    release = f", release {match['release']}" if match["release"] else ""
-    return f"process {match['process']} on {match['host']}{release}"
-
-
-def release_of(name: str) -> str:
-    """Return the release of the program that a worker runs; "" if its name contains none."""
-    match = _parse_name(name)
-    return (match["release"] or "") if match else ""
+def without_outdated(workers: list[tuple[str, WorkerStatus]]) -> list[tuple[str, WorkerStatus]]:
+    """Return workers with their nodes so that a process has either ended or not, whichever a node has seen last."""
+    ended: dict[str, WorkerStatus] = {}
+    for _, worker in sorted(workers, key=lambda it: it[1].ended_at):
+        if worker.ended_at and is_process(worker.name):
+            ended[worker.name] = worker
+    returned = {
+        it.name
+        for _, it in workers
+        if it.name in ended and not it.ended_at and it.last_seen_at >= ended[it.name].ended_at
+    }
+    return [
+        (node, it)
+        for node, it in workers
+        if it.name not in ended
+        or (not it.ended_at if it.name in returned else it is ended[it.name])
+    ]

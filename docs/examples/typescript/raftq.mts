@@ -30,6 +30,7 @@ export class Client {
 
   /** `urls` are those of the nodes, such as `http://127.0.0.1:7677`. */
   constructor(urls: string[], token?: string) {
+    if (!urls.every((url) => /^https?:/.test(url))) throw new TypeError("this client needs http:// or https:// URLs");
     this.#urls = urls;
     if (token) this.#headers.Authorization = `Bearer ${token}`;
   }

@@ -1,7 +1,7 @@
 // Works on the jobs of /shop/print_label, enqueues one, and approves a Python workflow that needs another.
 import { Client } from "./raftq.mts";
 
-const raftq = new Client((process.env.RAFTQ_HTTP ?? "http://127.0.0.1:7677").split(","), process.env.RAFTQ_TOKEN);
+const raftq = new Client((process.env.RAFTQ_URL ?? "http://127.0.0.1:7677").split(","), process.env.RAFTQ_TOKEN);
 
 const stop = new AbortController();
 const printLabel = ({ order }: { order: number }) => `label-${order}.pdf`;

@@ -43,7 +43,7 @@ async def run(program: Path, url: str) -> str:
     process = await asyncio.create_subprocess_exec(
         NODE,
         program,
-        env=os.environ | {"RAFTQ_HTTP": url},
+        env=os.environ | {"RAFTQ_URL": url},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )

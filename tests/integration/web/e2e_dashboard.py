@@ -13,6 +13,7 @@ from tests.support.auth.tokens import secret_of
 
 from raftq import Insert
 from raftq.wire import export_file
+from raftq.wire.worker_names import place_of
 
 PAGES: dict[str, str | re.Pattern[str]] = {
     "": re.compile("needs? attention"),  # after some seconds, /shop/mail also falls behind
@@ -54,7 +55,7 @@ def test_task_page_explains_and_requeues_failed_task(shop: Shop) -> None:
     assert (again.queue, again.attempt, again.err) == ("/shop/charge", 0, "")
     shop.client.delete(again)
     expect(page.locator(".summary")).to_contain_text(
-        re.compile(f"deleted .*, by {shop.client.claimant}")
+        re.compile(f"deleted .*, by {place_of(shop.client.claimant)}")
     )
     page.context.close()
     assert shop.errors_but_not_found() == []

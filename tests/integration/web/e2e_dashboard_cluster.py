@@ -25,7 +25,7 @@ def test_open_dashboard_survives_leader_loss(tmp_path: Path) -> None:
             page.on("pageerror", lambda error: errors.append(str(error)))
             host, port = cluster[here].http
             page.goto(f"http://{host}:{port}/ui/task.html?id={task.id}")
-            expect(page.locator(".summary")).to_contain_text("dead-lettered", timeout=WAIT_MS)
+            expect(page.locator(".summary")).to_contain_text("failed", timeout=WAIT_MS)
             cluster.kill(leader)
             lost = page.locator("rq-sidebar .cluster .count")
             expect(lost).to_have_text("1 down", timeout=WAIT_MS)

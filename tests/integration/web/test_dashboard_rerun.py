@@ -29,7 +29,7 @@ def test_rerun_refuses_job_among_the_arguments(shop: Shop) -> None:
     assert shop.client.tasks(insert.queue) == []
 
 
-def test_run_now_does_not_overlap_and_shows_failing_run(shop: Shop) -> None:
+def test_trigger_does_not_overlap_and_shows_failing_run(shop: Shop) -> None:
     schedule = {"queue": "/again/billing", "schedule": "0 3 1 6 *", "overlap": False}
     shop.client.put("/again/schedules", schedule, delay="1h")
     page = shop.open("schedules.html")

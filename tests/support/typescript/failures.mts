@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { Client } from "../../../docs/examples/typescript/raftq.mts";
 
-const url = process.env.RAFTQ_HTTP!;
+const url = process.env.RAFTQ_URL!;
 const send = globalThis.fetch;
 const events = new EventTarget();
 const seenKeys = new Set<string>();

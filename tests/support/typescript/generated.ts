@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { claim, job, modify, modifyAndClaim } from "./client/index.js";
 import { client } from "./client/client.gen.js";
 
-client.setConfig({ baseUrl: process.env.RAFTQ_HTTP, throwOnError: true });
+client.setConfig({ baseUrl: process.env.RAFTQ_URL, throwOnError: true });
 
 const inserts = [1, 2].map((width) => ({ queue: "/generated/resize", value: { width } }));
 await modify({ body: { inserts }, headers: { "Idempotency-Key": "generated-1" } });

@@ -67,18 +67,18 @@ def test_get_shows_wait_reason_and_remedy():
     reason = Reason(code="paused", text="the queue emails is paused", do="raftq queues resume a")
     lines = invoke(RecordingClient(tasks=[task()], reason=reason), "get", "t1", "-o", "table").out
     assert (
-        "state     ready 10s: the queue emails is paused\nnext      raftq queues resume a\n"
+        "state     waiting 10s: the queue emails is paused\nnext      raftq queues resume a\n"
         in lines
     )
     later = task(at=NOW_MS + 90_000)
     lines = invoke(RecordingClient(tasks=[later]), "get", "t1", "-o", "table").out
-    assert "state     waiting, due in 1m30s\n" in lines
+    assert "state     scheduled in 1m30s\n" in lines
 
 
 def test_get_shows_task_that_ends_during_lookup():
     client = RecordingClient(tasks=[task()], reason=NotFound("there is no task t1"))
     ran = invoke(client, "get", "t1", "-o", "table")
-    assert (ran.code, "state     ready 10s: it has just ended\n" in ran.out) == (0, True)
+    assert (ran.code, "state     waiting 10s: it has just ended\n" in ran.out) == (0, True)
 
 
 def test_get_history_collapses_consecutive_changes_and_renewals():

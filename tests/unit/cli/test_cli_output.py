@@ -82,8 +82,8 @@ def test_table_aligns_columns_and_prints_footer_to_stderr():
         "ATTEMPT",
     ]
     assert first.index(" 3") + 2 == second.index("99") + 2  # numbers end at one place
-    assert "ready 10s" in first
-    assert "claimed, 3m12s left" in second
+    assert "waiting 10s" in first
+    assert "running, 3m12s left" in second
     assert ran.err == "2 tasks\n"
 
 
@@ -201,7 +201,7 @@ def test_narrow_table_keeps_errors_and_names_dropped_columns(monkeypatch):
 
 def test_narrow_table_keeps_queue_state_and_node_clock(monkeypatch):
     queues = RecordingClient(queues=[queue("/news/send_the_letter/done/gc=0", tasks=1_234)])
-    line = narrow(monkeypatch, queues, "queues")[1]
+    line = narrow(monkeypatch, queues, "queues", "--all")[1]
     assert line.startswith("/news/send_the_letter/done/gc=0 ")
     assert line.endswith("open")
     node = Member(

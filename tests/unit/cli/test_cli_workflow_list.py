@@ -50,3 +50,58 @@ def test_workflows_prints_pages(workflows):
 
 def test_workflows_warns_about_unknown_function(workflows):
     assert "/shop/order" in workflows("/shop/ordr").err
+
+
+@pytest.fixture
+def family():
+    """A parent and its child, which are kept for an hour, and a job with the parent's key."""
+    shop = raftq.App("/shop")
+    mail = shop.job(name="mail", schedule="1d")(lambda: None)
+
+    @shop.workflow(keep="1h")
+    def page(flow) -> None: ...
+
+    @shop.workflow(keep="1h")
+    def book(flow) -> None:
+        flow.child(page.options(key="page one"))
+
+    with InMemoryApp(shop) as jobs:
+        book.options(key="7").enqueue()
+        mail.options(key="7", delay="1d").enqueue()
+        jobs.advance()
+        yield jobs, lambda *words: invoke(Opened(jobs.queue), *words)
+
+
+@pytest.mark.parametrize("age", ["1s", "2h"], ids=["kept", "archived"])
+def test_workflows_lists_children_only_on_request(family, age):
+    jobs, run = family
+    jobs.advance(age)
+
+    def listed(*words):
+        rows = map(json.loads, run("workflows", *words).out.splitlines())
+        return sorted((it["workflow"], bool(it.get("parent"))) for it in rows)
+
+    book, page = ("/shop/book", False), ("/shop/page", True)
+    assert (listed(), listed("--state", "finished")) == ([book], [book])
+    assert listed("--children") == [book, page]
+    assert listed("/shop/page") == listed("--key-prefix", "page") == [page]
+
+
+def test_get_finds_a_key_unless_several_functions_have_it(family):
+    _, run = family
+    assert json.loads(run("get", "page one").out)["key"] == "page one"
+    ambiguous = run("get", "7")
+    assert (ambiguous.code, "raftq get /shop/book --task-key 7" in ambiguous.err) == (2, True)
+    assert run("get", "8").code == 4
+
+
+def test_views_hide_internal_queues(family):
+    _, run = family
+    assert (
+        run("queues", "-o", "id").out
+        == run("queues", "-o", "id", "--limit", "1").out
+        == "/shop/mail\n"
+    )
+    assert len(run("queues", "--all", "-o", "id").out.split()) == 4
+    assert run("queues", "--exact", "/shop/schedules", "-o", "id").out == "/shop/schedules\n"
+    assert "gc=0" not in run("top", "--count", "1").out

@@ -12,6 +12,7 @@ import pytest
 
 from raftq.cli.commands import LazyGroup
 from raftq.cli.main import root
+from raftq_cluster.config.settings import OPTIONS
 from raftq_cluster.process.cli import raftqd
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -131,3 +132,11 @@ def test_mentioned_commands_exist() -> None:
     assert {"task put", "requeue"} <= mentions.keys()
     unknown = {it: name for it, name in mentions.items() if not is_command(it)}
     assert {it: name for it, name in unknown.items() if it.split()[0] not in PROSE} == {}
+
+
+def test_examples_read_no_variable_of_the_node() -> None:
+    """One ``.env`` file must work for an application and its nodes."""
+    paths = (ROOT / "docs/examples").glob("**/*.*[ys]")
+    used = {it for path in paths for it in re.findall(r"RAFTQ_\w+", path.read_text("utf-8"))}
+    assert "RAFTQ_URL" in used
+    assert not used & {option.variable for option in OPTIONS.values()}

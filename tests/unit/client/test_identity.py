@@ -6,7 +6,7 @@ import re
 import pytest
 
 from raftq.client.calls import default_claimant
-from raftq_cluster.service.workers import host_of, place_of, release_of
+from raftq.wire.worker_names import host_of, place_of, release_of
 
 
 @pytest.mark.parametrize("host", ["vm-1", "a-very-long-name-of-a-machine.of.an.example.org" * 2])

@@ -97,7 +97,7 @@ async def test_workers_keeps_start_time_across_reconnect(node, monkeypatch):
     for _ in range(2):
         node.wait("/a", claimant=name).give_up()
         node.pass_ms(1_000)
-        ((_, worker), _) = node.service.workers()
+        ((_, worker),) = node.service.workers()
         assert worker.since == elsewhere.since
 
 

@@ -1,7 +1,10 @@
-"""``raftq get``: show tasks by id."""
+"""``raftq get``: show tasks by id or key."""
 
+import re
+import shlex
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -10,6 +13,7 @@ from raftq.cli.commands import Subcommand
 from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.output import json_text
+from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Client, Task
@@ -20,6 +24,8 @@ DEPENDENTS_SHOWN: Final = 5  # tasks to list that wait for the shown task
 DEPENDENCIES_SHOWN: Final = 5  # children to list under each task in the "waits for" tree
 DEPENDENCY_LEVELS: Final = 3  # depth of that tree
 EVENTS_SHOWN: Final = 20  # only the latest events are shown; --history shows all
+MAX_QUEUES_SEARCHED: Final = 200  # for a key; each takes a request
+_IS_ID: Final = re.compile(rb"[^\x00-\x20\x7f]{1,64}").fullmatch
 _PROGRESS_EVENTS: Final = {"changed", "renewed"}
 
 
@@ -28,12 +34,13 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
     cls=Subcommand,
     examples=(
         "raftq get 4x2k9f01",
+        "raftq get order-17",
         "raftq get /shop/order --task-key order-17",
         "raftq get 4x2k9f01 --value > photo.jpg",
         "raftq get 4x2k9f01 --follow",
     ),
 )
-@click.argument("ids", nargs=-1, required=True, metavar="ID... | FUNCTION")
+@click.argument("ids", nargs=-1, required=True, metavar="ID|KEY... | FUNCTION")
 @click.option("--task-key", default="", help="Show the latest task of FUNCTION with this key.")
 @click.option("--value", "value_only", is_flag=True, help="Print only the value.")
 @click.option(
@@ -63,13 +70,18 @@ def command(
     history: bool,
     follow: bool,
 ) -> None:
-    """Show the details of tasks. The exit code is 4 if one of them does not exist, except with --history."""
+    """Show the details of jobs, workflows and tasks, by id or key. A key names its latest run.
+
+    The exit code is 4 if one of them does not exist, except with --history.
+    """
     from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
 
     _check_options(ids, value=value_only, history=history, follow=follow, step=step is not None)
-    if task_key:
-        ids = tuple(_id_of(invocation, function, task_key) for function in ids)
+    with invocation.client() as client:
+        ids = (
+            tuple(_id_of(client, it, task_key) for it in ids) if task_key else _ids_of(client, ids)
+        )
     if follow:
         _follow(invocation, ids[0])
         return
@@ -93,13 +105,44 @@ def command(
             printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
 
 
-def _id_of(invocation: Invocation, function: str, key: str) -> str:
+def _id_of(client: "Client", function: str, key: str) -> str:
     from raftq.errors import NotFound
 
-    with invocation.client() as client:
-        for task in client.tasks(function, key=key, omit_values=True):
-            return task.id
+    for task in client.tasks(function, key=key, omit_values=True):
+        return task.id
     raise NotFound(f"there is no task with the key {key!r} in {function}")
+
+
+def _ids_of(client: "Client", names: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace each name that is no task's id with the id of the task that has this key, if there is one."""
+    possible = [name for name in names if _IS_ID(name.encode())]
+    tasks = client.tasks(id=possible, limit=len(possible), omit_values=True) if possible else []
+    ids = {task.id for task in tasks}
+    return tuple(name if name in ids else _id_with_key(client, name) or name for name in names)
+
+
+def _id_with_key(client: "Client", key: str) -> str:
+    from raftq.errors import NotFound, PermissionDenied
+    from raftq.jobs.functions import stored_key
+    from raftq.wire.command_line import command_line
+
+    found: dict[str, str] = {}  # ids by queue
+    counts = client.job_counts(limit=MAX_QUEUES_SEARCHED + 1) if key else []
+    for queue in [it.name for it in counts[:MAX_QUEUES_SEARCHED]]:
+        with suppress(NotFound, PermissionDenied):
+            found[queue] = _id_of(client, queue, stored_key(key))
+    options = f"--task-key {shlex.quote(key)}"
+    if len(found) > 1:
+        command = command_line("raftq get", min(found), options=options)
+        raise click.UsageError(
+            f"Several functions have this key: {printable(', '.join(found))}. Name one: {printable(command)}"
+        )
+    if not found and len(counts) > MAX_QUEUES_SEARCHED:
+        click.echo(
+            f"only {MAX_QUEUES_SEARCHED} queues were searched for a key; name one: raftq get QUEUE {options}",
+            err=True,
+        )
+    return next(iter(found.values()), "")
 
 
 def _check_options(ids: tuple[str, ...], **options: bool) -> None:
@@ -141,7 +184,6 @@ def _timeline(client: "Client", task: "Task") -> str:
     """Return the lines with a workflow's successor, steps and signals; "" for any other task."""
     from raftq.cli.workflow_details import timeline_lines
     from raftq.wire.journal.forks import fork_command
-    from raftq.wire.printable import printable
 
     found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
     step = next((it.fork_step for it in found if it.fork_needs_step), 0)
@@ -158,7 +200,6 @@ def _print_step(invocation: Invocation, client: "Client", id_: str, number: int)
     from msgspec import to_builtins
 
     from raftq.cli.workflow_details import step_details
-    from raftq.wire.printable import printable
 
     steps = [step for workflow in client.workflows(id=id_) for step in workflow.steps]
     if number > len(steps):
@@ -186,7 +227,7 @@ def _reason(client: "Client", id_: str) -> "Reason":
 def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 0) -> Iterator[str]:
     """Yield the lines of a tree of the tasks that ``task`` waits for, directly or indirectly."""
     from raftq.cli.columns import task_state
-    from raftq.wire.printable import printable
+    from raftq.wire.names import work_queue_of
 
     if not task.after or level == DEPENDENCY_LEVELS:
         return
@@ -195,7 +236,7 @@ def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 
     )
     for other in shown:
         state = task_state(other, now_ms)
-        yield "  " * level + printable(f"{other.id}  {other.queue}  {state}")
+        yield "  " * level + printable(f"{other.id}  {work_queue_of(other.queue)}  {state}")
         yield from _dependency_lines(client, other, now_ms, level + 1)
     if more := len(task.after) - len(shown):
         yield "  " * level + f"{more} not shown"

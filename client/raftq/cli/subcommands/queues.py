@@ -6,6 +6,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.wire.names import done_queue, role_of, work_queue_of
 
 MAX_QUEUES: Final = 100_000  # the most queues that one request can list
 _SUBCOMMANDS: Final = {
@@ -16,6 +17,11 @@ _SUBCOMMANDS: Final = {
         "resume": Entry("queue_settings:resume", "Allow claims again"),
     }
 }
+
+
+def is_internal(queue: str) -> bool:
+    """Return whether a queue only stores the kept jobs of another queue, or the schedules of an app."""
+    return queue == done_queue(work_queue_of(queue)) or role_of(queue) == "schedules"
 
 
 @click.command(
@@ -41,6 +47,9 @@ _SUBCOMMANDS: Final = {
     help="Sort by name, or by the number of tasks with the largest queue first.",
 )
 @click.option("--limit", type=click.IntRange(1, MAX_QUEUES), default=1_000, show_default=True)
+@click.option(
+    "--all", "everything", is_flag=True, help="Also the queues of kept jobs and of schedules."
+)
 @table_options
 @connection_options
 @click.pass_context
@@ -50,8 +59,10 @@ def command(
     exact: tuple[str, ...],
     sort: Literal["name", "tasks"],
     limit: int,
+    *,
+    everything: bool,
 ) -> None:
-    """List the queues that have tasks, and how many of these are ready, claimed and delayed."""
+    """List the queues that have tasks, and how many of these are waiting, running and delayed."""
     from raftq.cli.columns import QUEUES
 
     if ctx.invoked_subcommand is not None:
@@ -60,8 +71,10 @@ def command(
     printer = invocation.printer
     with invocation.client() as client:
         queues = client.queues(prefix=list(prefix), exact=list(exact), sort=sort, limit=limit)
-        total = len(queues)
-        if total == limit < MAX_QUEUES:  # there may be more, so count them
-            total = len(client.queues(prefix=list(prefix), exact=list(exact), limit=MAX_QUEUES))
+        if len(queues) == limit < MAX_QUEUES:  # there may be more
+            queues = client.queues(
+                prefix=list(prefix), exact=list(exact), sort=sort, limit=MAX_QUEUES
+            )
+        queues = [it for it in queues if everything or it.name in exact or not is_internal(it.name)]
         now_ms = client.time() if printer.is_table else 0  # only tables show ages
-        printer.rows(QUEUES, queues, now_ms=now_ms, total=total)
+        printer.rows(QUEUES, queues[:limit], now_ms=now_ms, total=len(queues))

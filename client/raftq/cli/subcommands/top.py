@@ -14,6 +14,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.option_types import DURATION
+from raftq.cli.subcommands.queues import is_internal
 from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
@@ -97,6 +98,7 @@ class Sample(NamedTuple):
 
 def _take_sample(client: "Client", prefix: tuple[str, ...]) -> Sample:
     queues = client.queues(prefix=list(prefix), limit=_MAX_QUEUES, sort="tasks")
+    queues = [queue for queue in queues if not is_internal(queue.name)]
     queues.sort(key=lambda queue: (-queue.tasks, queue.name))
     cluster, now_ms = client.cluster(), client.time()
     measured = [queue.name for queue in queues[:_MAX_MEASURED]]

@@ -30,7 +30,7 @@ MAX_TASKS: Final = 10_000
 def command(invocation: Invocation) -> None:
     """List idle and busy workers, and those that exited within the last day.
 
-    LAST SEEN is when a worker last polled for tasks or sent a heartbeat.
+    LAST SEEN is when a worker last polled for tasks or sent a heartbeat. -o id prints the names that --claimant takes.
     """
     from raftq.cli.columns import MAX_SILENCE_MS
 

@@ -78,17 +78,23 @@ _WORKFLOWS: Final = TableLayout(
     show_default=True,
     help="Maximum number of workflows.",
 )
+@click.option(
+    "--children",
+    is_flag=True,
+    help="Also child workflows. FUNCTION, --key-prefix and --signal imply it.",
+)
 @click.option("--cursor", help="Continue an earlier list.")
 @table_options
 @connection_options
 @click.pass_obj
-def command(invocation: Invocation, /, function: str, **filters: Any) -> None:
-    """List live and ended workflows, the newest first.
+def command(invocation: Invocation, /, function: str, *, children: bool, **filters: Any) -> None:
+    """List live and ended top-level workflows, the newest first.
 
     FUNCTION is the queue of a workflow function, such as /shop/order. A workflow that is no longer kept is listed while
     the job history has it. To see one in detail: raftq get ID, or raftq history --id ID.
     """
     filters = {name: value for name, value in filters.items() if value}
+    filters["top_level"] = not (children or function or filters.keys() & {"key_prefix", "signal"})
     with invocation.client() as client:
         function = spelled_path(client, function)
         page = client.workflows(function, **filters)

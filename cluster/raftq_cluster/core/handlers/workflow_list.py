@@ -6,7 +6,7 @@ from itertools import accumulate, islice
 from typing import Final
 
 from raftq_cluster.core import queries
-from raftq_cluster.core.field_types import key_of
+from raftq_cluster.core.field_types import is_child, key_of
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
@@ -68,7 +68,9 @@ def _position_of_row(row: tuple[TaskRow, bytes]) -> tuple[int, str]:
 
 
 def _matches(state: State, task: Task, query: queries.Workflows) -> bool:
-    if query.group and task.shared.group != query.group:
+    if (query.group and task.shared.group != query.group) or (
+        query.top_level and is_child(task.shared.optional)
+    ):
         return False
     if query.key_prefix and not key_of(task.shared.optional).startswith(query.key_prefix):
         return False

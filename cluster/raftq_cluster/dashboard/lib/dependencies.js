@@ -1,7 +1,7 @@
 // A task's dependencies and dependents, from left to right. Tasks that have ended are no longer known.
 import { html } from './html.js'
 import { exact } from './format.js'
-import { icon, labelOf } from './icons.js'
+import { icon } from './icons.js'
 import { taskPage } from './routes.js'
 
 const MAX_SHOWN = 5 // on each side
@@ -16,7 +16,7 @@ const item = ({ id, queue, state }) => html`
   <li>
     <span class="state ${state}">${icon(state === 'inaccessible' ? 'warning' : state)}</span>
     <a class="id" href="${taskPage(id)}">${id}</a>
-    <span class="note">${state === 'inaccessible' ? 'not accessible' : `${labelOf(state)} in ${queue}`}</span>
+    <span class="note">${state === 'inaccessible' ? 'not accessible' : `${state} in ${queue}`}</span>
   </li>`
 
 const side = (name, { list, more }) => html`
@@ -44,7 +44,7 @@ export function dependencyGraph({ task, state, dependencies, dependents }) {
   return html`
     <div class="dependencies">
       ${first.length > 0 && html`${side('Dependencies', before)}${lines(before, false)}`}
-      <p><span class="state ${state}">${icon(state)}</span><b>This task</b><span class="note">${labelOf(state)}</span></p>
+      <p><span class="state ${state}">${icon(state)}</span><b>This task</b><span class="note">${state}</span></p>
       ${after.list.length > 0 && html`${lines(after, true)}${side('Dependents', after)}`}
     </div>`
 }

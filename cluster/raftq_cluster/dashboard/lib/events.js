@@ -1,7 +1,7 @@
 // Fetches and formats the events of GET /v1/events.
 import { get } from './api.js'
 import { html } from './html.js'
-import { formatDuration, formatTime, parseError } from './format.js'
+import { formatDuration, formatTime, parseError, placeOf } from './format.js'
 import { matches } from './model.js'
 
 const PAGE_SIZE = 10_000
@@ -54,7 +54,7 @@ const ICONS = {
 }
 export const iconOf = ({ kind }) => ICONS[kind] ?? 'waiting'
 
-const by = (event) => event.by && event.by !== 'anonymous' && `by ${event.by}`
+const by = (event) => event.by && event.by !== 'anonymous' && `by ${placeOf(event.by)}`
 const due = (event, now) => {
   if (event.due - event.at > MAX_DELAY_MS) return 'due when its dependencies finish'
   return event.due > event.at && `due ${formatTime(event.due, now)}`
@@ -68,7 +68,7 @@ const DETAILS = {
   inserted: (event, now) => [by(event), due(event, now)],
   claimed: (event) => [by(event), event.waited_ms > 0 && `after ${formatDuration(event.waited_ms)}`],
   renewed: (event) => [by(event)],
-  expired: (event) => [event.by && `${event.by} did not finish within its lease`],
+  expired: (event) => [event.by && `${placeOf(event.by)} did not finish within its lease`],
   retried: (event, now) => [error(event), by(event), event.due && `next attempt ${formatTime(event.due, now)}`],
   failed: (event) => [error(event), by(event)],
   done: (event) => [by(event)],

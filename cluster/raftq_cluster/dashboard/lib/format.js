@@ -110,3 +110,14 @@ export function shellQuote(text) {
   const clean = text.replace(/[\x00-\x1f\x7f-\x9f]/g, '')
   return /^[\w@%+=:,./-]+$/.test(clean) ? clean : `'${clean.replaceAll("'", "'\\''")}'`
 }
+
+// raftq's workers are named HOST.PROCESS.RANDOM+RELEASE. Any other name counts as a host.
+export function parseWorker(name = '') {
+  const [, host, process, release] = /^(.+)\.(\d+)\.[0-9a-f]{8}(?:\+(.+))?$/.exec(name) ?? [null, name]
+  return { host, process, release }
+}
+
+export function placeOf(name) {
+  const { host, process, release } = parseWorker(name)
+  return process ? `process ${process} on ${host}${release ? `, release ${release}` : ''}` : host
+}

@@ -50,8 +50,7 @@ export const logo = (size) => html`
     <path d="M2.5 5h15M2.5 10h15M2.5 15h9" stroke="currentColor" stroke-width="3.2" stroke-linecap="round"/>
   </svg>`
 
-export const labelOf = (name) => (name === 'failed' ? 'dead-lettered' : name)
-export const state = (name, label = labelOf(name)) => html`<span class="state ${name}">${icon(name)}${label}</span>`
+export const state = (name, label = name) => html`<span class="state ${name}">${icon(name)}${label}</span>`
 
 // A long name is truncated in its prefix, so that its last segment stays visible.
 export function queue(name) {

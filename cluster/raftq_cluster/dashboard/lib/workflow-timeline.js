@@ -1,6 +1,6 @@
 // <rq-workflow-timeline>: a row for each step, wait and map, on one time axis. A row opens to show its values.
 import { html, render } from './html.js'
-import { argumentsOf, clock, dayOf, exact, formatDuration, formatElapsed, formatTime } from './format.js'
+import { argumentsOf, clock, dayOf, exact, formatDuration, formatElapsed, formatTime, placeOf } from './format.js'
 import { icon, state } from './icons.js'
 import { details } from './components.js'
 import { parse } from './api.js'
@@ -106,7 +106,7 @@ function argumentList(text) {
 
 const stepDetails = (step, { json }) => details({
   [`Step ${step.number}`]: html`<code>${step.name || step.kind}</code>, ${step.state}`,
-  Started: `${time(step.started)}${step.worker && step.kind === 'step' ? `, by ${step.worker}` : ''}`,
+  Started: `${time(step.started)}${step.worker && step.kind === 'step' ? `, by ${placeOf(step.worker)}` : ''}`,
   Arguments: step.kind !== 'timer' && code(argumentList(json(step.arguments))),
   Result: code(json(step.result)),
   Error: code(step.error),

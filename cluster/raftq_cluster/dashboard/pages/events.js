@@ -7,6 +7,7 @@ import { get } from '../lib/api.js'
 import { members, now } from '../lib/cluster.js'
 import { describeEvent, iconOf, indexOf } from '../lib/events.js'
 import { queuePage, taskPage } from '../lib/routes.js'
+import { baseQueue, hasEnded } from '../lib/model.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
@@ -24,7 +25,7 @@ const row = (event) => html`
   <li>
     <time>${clock(event.at)}</time>
     ${state(iconOf(event), event.kind)}
-    <p><a href="${queuePage(event.queue)}">${event.queue}</a>
+    <p><a href="${queuePage(event.queue)}">${hasEnded(event) ? baseQueue(event.queue) : event.queue}</a>
       ${event.id && html`<a class="id" href="${taskPage(event.id)}">${event.id}</a>`} ${describeEvent(event, now())}</p>
   </li>`
 

@@ -2,9 +2,9 @@
 import { html } from '../lib/html.js'
 import {
   ago, count, exact, formatDuration, formatElapsed, line, parseDuration, parseError, shellQuote, tasks, valuePreview,
-  waiting,
+  waiting, placeOf,
 } from '../lib/format.js'
-import { labelOf, state } from '../lib/icons.js'
+import { state } from '../lib/icons.js'
 import { button, empty, filter, pageHeader, table, waitReason } from '../lib/components.js'
 import { checkValue, field, openDialog, valueField, valueOf } from '../lib/dialog.js'
 import { requeueTasks } from '../lib/bulk.js'
@@ -46,7 +46,7 @@ const STATES = {
   running: {
     of: (queue) => ({ queue, state: 'claimed' }),
     columns: ['Worker', 'Running for'],
-    cells: (task) => [task.claimant, task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
+    cells: (task) => [placeOf(task.claimant), task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
   },
   suspended: { of: (queue) => ({ queue, state: 'suspended' }), isRare: true }, // listed as workflows, with their status
   scheduled: { of: (queue) => ({ queue, state: 'scheduled' }), columns: ['Due in'], cells: due },
@@ -60,6 +60,9 @@ const STATES = {
   failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: lastModified },
   ended: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Outcome'], cells: outcome },
 }
+
+// These two tabs show where tasks are stored. A failed child of a workflow is kept, and not dead-lettered.
+const labelOf = (tab) => ({ failed: 'dead-lettered', ended: 'kept' }[tab] ?? tab)
 
 const has = (query) => (task) =>
   [task.id, task.key, task.err, valuePreview(task), JSON.stringify(task.value)].join('\n').toLowerCase().includes(query)
@@ -192,7 +195,7 @@ class Queue extends Page {
         <section class="section" aria-label="Tasks">
           <nav class="segmented states" aria-label="State">${tabs.map((each) => html`
             <a href="${queuePage(name, each)}" ${each === tab && html`aria-current="true"`}>
-              ${state(each)} <b>${count(stats[each])}</b></a>`)}
+              ${state(each, labelOf(each))} <b>${count(stats[each])}</b></a>`)}
           </nav>
           ${tab !== 'suspended' && (stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, key, value or error')}
           ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${query && ` match “${query}”`}`, 'Select another state.') : html`

@@ -23,7 +23,7 @@ const COLUMNS = [
   ['Scheduled', 'n wide optional', 'scheduled'],
   ['Retrying', 'n wide optional', 'retrying'],
   ['Blocked', 'n wide optional', 'blocked'],
-  ['Ended', 'n wide spare', 'ended'],
+  ['Kept', 'n wide spare', 'ended'],
   ['Dead-lettered', 'n', 'failed'],
 ]
 

@@ -1,6 +1,6 @@
 // One record of the job history: its outcome, arguments, steps, signals and attempts.
 import { html } from '../lib/html.js'
-import { exact, formatElapsed, formatTime, parseError, shellQuote } from '../lib/format.js'
+import { exact, formatElapsed, formatTime, parseError, shellQuote, placeOf } from '../lib/format.js'
 import { queue as queueName, state } from '../lib/icons.js'
 import { button, details, pageHeader, section, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
@@ -35,8 +35,8 @@ function errorSection({ error }) {
     ${traceback && html`<rq-traceback></rq-traceback>`}`)
 }
 
-const whenAndWhere = ({ started, worker, release }) =>
-  [started && time(started), worker, release && `release ${release}`].filter(Boolean).join(', ')
+const whenAndWhere = ({ started, worker }) =>
+  [started && time(started), placeOf(worker)].filter(Boolean).join(', ')
 
 // Where an attempt lies between the job's creation and its end.
 function span({ started, ended }, record, kind) {
@@ -85,7 +85,7 @@ function summary(record) {
   const parts = [
     `${formatElapsed(record.ended - record.created)} after it was enqueued`,
     attempts > 1 && `in ${exact(attempts)} attempts`,
-    record.by && `by ${record.by}`,
+    record.by && `by ${placeOf(record.by)}`,
     record.reason && `reason: ${record.reason}`,
   ]
   return html`${stateMark(record)} ${time(record.ended)}, ${parts.filter(Boolean).join(', ')}.`

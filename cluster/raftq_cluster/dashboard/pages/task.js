@@ -1,7 +1,7 @@
 // Task: state, error, arguments, history and actions.
 import { html } from '../lib/html.js'
 import {
-  ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, line, parseError, shellQuote, valuePreview,
+  ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, line, parseError, shellQuote, valuePreview, placeOf,
 } from '../lib/format.js'
 import { icon, state as mark } from '../lib/icons.js'
 import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
@@ -142,9 +142,9 @@ const SUMMARIES = {
   retrying: (task) => `at ${formatTime(task.at, now())}:`,
   blocked: () => 'because',
   suspended: () => '',
-  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`,
+  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${placeOf(task.claimant)}`,
   finished: (task) => ago(task.modified, now()),
-  cancelled: (task) => (hasEnded(task) ? `${ago(task.modified, now())}: ${task.cancelled}` : `while ${task.claimant} was running it; it has not stopped yet`),
+  cancelled: (task) => (hasEnded(task) ? `${ago(task.modified, now())}: ${task.cancelled}` : `while ${placeOf(task.claimant)} was running it; it has not stopped yet`),
 }
 
 class Task extends Page {
@@ -348,7 +348,7 @@ class Task extends Page {
   async cancel() {
     const { task, state } = this.data
     const { id } = task
-    const running = `${task.claimant} stops the task at its next lease renewal. Its side effects are not rolled back. `
+    const running = `${placeOf(task.claimant)} stops the task at its next lease renewal. Its side effects are not rolled back. `
     const form = await openDialog({
       title: `Cancel ${id}?`,
       message: `${state === 'running' ? running : ''}Tasks that need its success are cancelled too.`,

@@ -1,6 +1,6 @@
 // Workers: running tasks, idle workers, expired leases, and queues without a worker.
 import { html } from '../lib/html.js'
-import { ago, exact, formatDuration, tasks } from '../lib/format.js'
+import { ago, exact, formatDuration, tasks, parseWorker, placeOf } from '../lib/format.js'
 import { icon } from '../lib/icons.js'
 import { empty, pageHeader, section, table } from '../lib/components.js'
 import { read } from '../lib/api.js'
@@ -24,9 +24,8 @@ const job = (task) => html`
   <li><a class="id" href="${taskPage(task.id)}">${task.id}</a> <span>${task.queue.split('/').at(-1)}</span>
     ${task.claimed_at && html`<span class="note">running for ${formatDuration(now() - task.claimed_at)}</span>`}</li>`
 
-// raftq's workers are named HOST.PROCESS.RANDOM+RELEASE.
 function workerName(name, node) {
-  const [, host, process, release] = /^(.+)\.(\d+)\.[0-9a-f]{8}(?:\+(.+))?$/.exec(name) ?? [null, name]
+  const { host, process, release } = parseWorker(name)
   const more = [release && `release ${release}`, process && `pid ${process}`, node && `via ${node}`]
   return html`<b title="${name}">${host}</b> <span class="note">${more.filter(Boolean).join(', ')}</span>`
 }
@@ -40,7 +39,7 @@ const row = ({ name, node, claimed, lost, from }) => {
       </td>
       <td class="n slots ${!claimed.length && 'none'}">${exact(claimed.length)}</td>
       <td class="fill current-tasks">
-        ${lost.length > 0 && html`<p class="warning-text">${icon('warning')}${tasks(lost.length)} requeued after lease expiry,
+        ${lost.length > 0 && html`<p class="warning-text">${icon('warning')}${tasks(lost.length)} returned after lease expiry,
           most recently ${ago(lost.at(-1).at, now())}</p>`}
         ${claimed.length > 0
           ? html`<ul>${claimed.slice(0, MAX_SHOWN).map(job)}<li class="note">${more(claimed)}</li></ul>`
@@ -114,11 +113,11 @@ class Workers extends Page {
     const idle = all.filter(({ claimed, lost }) => !claimed.length && !lost.length).length
     const has = `${tasks(running)} running`
     const title = withExpired.length
-      ? `Leases expired on ${withExpired.length === 1 ? withExpired[0] : `${withExpired.length} workers`}`
+      ? `Leases expired on ${withExpired.length === 1 ? placeOf(withExpired[0]) : `${withExpired.length} workers`}`
       : unserved.length ? `No worker is polling ${unserved.length === 1 ? unserved[0].name : `${exact(unserved.length)} queues`}`
         : !all.length ? 'No workers' : `${exact(all.length)} ${all.length === 1 ? 'worker' : 'workers'}, ${has}`
     const message = [
-      withExpired.length > 0 && 'The tasks were requeued.',
+      withExpired.length > 0 && 'The tasks were returned to their queues.',
       unserved.length > 0 && html`<b>${tasks(unserved.reduce((sum, each) => sum + each.waiting, 0))}</b> in
         ${unserved.slice(0, MAX_SHOWN).map(({ name }) => name).join(', ')} ${more(unserved)} waiting for a worker.`,
       all.length > 0 && idleness(idle, all.length),

@@ -1,7 +1,6 @@
 // Workflows: the live and the ended ones in one list. The filters are in the URL, so a list can be shared as a link.
 import { html } from '../lib/html.js'
 import { exact, line, shellQuote } from '../lib/format.js'
-import { labelOf } from '../lib/icons.js'
 import { empty, pageHeader } from '../lib/components.js'
 import { queues } from '../lib/cluster.js'
 import { gapNotices } from '../lib/history.js'
@@ -13,8 +12,11 @@ import { Page } from '../lib/page.js'
 const MAX_ROWS = 50
 const LIVE = ['running', 'suspended', 'retrying', 'waiting', 'scheduled', 'blocked']
 const STATES = [...LIVE, 'failed', 'finished', 'cancelled']
-const FIELDS = ['key_prefix', 'workflow', 'group', 'signal', 'state']
+const FIELDS = ['key_prefix', 'workflow', 'group', 'signal', 'state', 'children']
 const FLAGS = { key_prefix: '--key-prefix', group: '--group', signal: '--signal', state: '--state' }
+
+// A search by function, key or signal looks for particular workflows, which may be children.
+const hasChildren = (filters) => ['children', 'workflow', 'key_prefix', 'signal'].some((name) => filters[name])
 
 const form = (filters, functions) => html`
   <form class="filters history-search" role="search">
@@ -26,11 +28,14 @@ const form = (filters, functions) => html`
     <label class="field">Awaited signal<input type="text" name="signal" value="${filters.signal}" placeholder="* for any"></label>
     <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
       <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
+    <label class="field">Children<select name="children" ${hasChildren({ ...filters, children: '' }) && html`disabled`}>
+      <option value="">hidden</option><option value="1" ${hasChildren(filters) && html`selected`}>shown</option></select></label>
     <button class="primary" type="submit">Search</button>
   </form>`
 
 const commandOf = (filters) => line('raftq workflows', filters.workflow ? [filters.workflow] : [],
-  Object.entries(FLAGS).filter(([name]) => filters[name]).map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
+  Object.entries(FLAGS).filter(([name]) => filters[name]).map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`)
+    .concat(filters.children ? ['--children'] : []).join(' '))
 
 const counted = (n, more = '') => `${n ? exact(n) : 'No'}${more} ${n === 1 && !more ? 'workflow' : 'workflows'}`
 
@@ -46,11 +51,12 @@ class Workflows extends Page {
       location.href = workflowsPage(Object.fromEntries(fields.map(([name, value]) => [name, value.trim()])))
     }
     this.addEventListener('submit', search)
-    this.addEventListener('change', ({ target }) => target.name === 'state' && search())
+    this.addEventListener('change', ({ target }) => target.matches('select') && search())
   }
 
   async load() {
-    const list = listWorkflows({ ...this.filters, cursor: this.cursor }, MAX_ROWS).catch((error) => {
+    const query = { ...this.filters, children: undefined, top_level: !hasChildren(this.filters), cursor: this.cursor }
+    const list = listWorkflows(query, MAX_ROWS).catch((error) => {
       if (error.code !== 'invalid') throw error
       return { workflows: [], gaps: [], refusal: error.message } // keeps the form, to correct it
     })
@@ -62,12 +68,13 @@ class Workflows extends Page {
     const isFiltered = Object.keys(this.filters).length > 0
     const total = (state) => functions.reduce((sum, counts) => sum + (counts[state] ?? 0), 0)
     const live = LIVE.reduce((sum, state) => sum + total(state), 0)
-    const counts = [...LIVE, 'failed'].filter(total).map((state, n) => html`${n > 0 && ', '}<a href="${workflowsPage({ state })}"><b>${
-      exact(total(state))}</b> ${labelOf(state)}</a>`)
+    const counts = [...LIVE, 'failed'].filter(total).map((state, n) => html`${n > 0 && ', '}<a href="${workflowsPage({ state, children: 1 })}"><b>${
+      exact(total(state))}</b> ${state}</a>`)
     return html`
       ${pageHeader({
         title: isFiltered ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found` : `${counted(live)} in progress`,
-        message: html`${!isFiltered && counts.length > 0 && html`${counts}. `}Live and ended workflows, newest first.`,
+        message: html`${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
+          !hasChildren(this.filters) && 'top-level '}workflows, newest first.`,
         actions: !this.filters.signal
           && html`<a class="button" href="${workflowsPage({ ...this.filters, signal: '*' })}">Waiting for a signal</a>`,
       })}

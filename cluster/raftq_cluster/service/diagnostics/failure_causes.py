@@ -22,6 +22,7 @@ from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange, Shar
 from raftq.wire.events import Event, Kind
 from raftq.wire.history import SearchRequest
 from raftq.wire.job_header import HEADER
+from raftq.wire.worker_names import host_of, release_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches
@@ -29,7 +30,6 @@ from raftq_cluster.core.queries import OneFailure, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.responses import failure_document
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workers import host_of, release_of
 
 MAX_OTHERS: Final = 50  # sample size of the tasks without an error, for comparison
 # Sample size of the completed tasks, whose workers are compared with the workers of the failed tasks.

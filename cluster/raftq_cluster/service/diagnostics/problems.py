@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, get_args
 
 from raftq.wire.diagnosis import Problem, ProblemKind
+from raftq.wire.worker_names import place_of
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
@@ -36,7 +37,6 @@ from raftq_cluster.service.diagnostics.waiting_reasons import (
 from raftq_cluster.service.diagnostics.workflow_problems import workflow_problems
 from raftq_cluster.service.events.trends import Throughput
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workers import place_of
 
 LATE_MS: Final = 300_000  # a queue is late if a task has been ready for longer
 # A growing queue is late if claiming its backlog would take longer, and a task has been ready for ``UNSERVED_MS``.

@@ -23,6 +23,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.events import Kind, SeriesReply
 from raftq.wire.names import work_queue_of
+from raftq.wire.worker_names import place_of, release_of
 from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
@@ -34,7 +35,6 @@ from raftq_cluster.service.diagnostics.error_groups import ErrorGroup, group_err
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.releases import MAX_IDLE_MS, Period
 from raftq_cluster.service.events.trends import RECENT_STEPS, FailingQueue
-from raftq_cluster.service.workers import place_of, release_of
 from raftq_cluster.service.workflows.rules import waits_of
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence

@@ -27,6 +27,7 @@ from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import is_done_queue, role_of
 from raftq.wire.printable import printable
+from raftq.wire.worker_names import host_of
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import (
@@ -42,7 +43,6 @@ from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, s
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.workflow_problems import code_mismatch_advice
 from raftq_cluster.service.protocol.responses import task_document
-from raftq_cluster.service.workers import host_of
 from raftq_cluster.service.workflows.rules import waits_of
 from raftq_cluster.service.workflows.status import status_text, with_child
 

@@ -7,7 +7,7 @@ contain the worker's name, which includes its release, and a node recreates the 
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from raftq_cluster.service.workers import release_of
+from raftq.wire.worker_names import release_of
 
 MAX_IDLE_MS: Final = 120_000  # a release that has not worked for longer counts as gone
 MAX_PERIODS: Final = 8  # periods that are kept for each queue

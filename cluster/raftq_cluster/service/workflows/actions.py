@@ -422,7 +422,8 @@ async def read(
 
 
 async def _one(store: Store, request: api.WorkflowsRequest, fmt: Format) -> api.WorkflowsReply:
-    if request.state or request.group or request.key_prefix or request.signal or request.cursor:
+    filters = (request.state, request.group, request.key_prefix, request.signal, request.top_level)
+    if any(filters) or request.cursor:
         raise Refusal("invalid", "id and key cannot be combined with a list's filters or cursor")
     task = await store.find(request, permissions.READ)
     if task is None:

@@ -108,6 +108,7 @@ async def _stored(
         request.group,
         request.key_prefix,
         b"" if not signal else b"{" if signal == ANY_SIGNAL else json.encode(signal),
+        top_level=request.top_level,
     )
     rows: list[tuple[TaskRow, bytes]] = (await node.read(query, stale=True)).value
     size_bytes = sum(len(row.value) + len(status) for row, status in rows)

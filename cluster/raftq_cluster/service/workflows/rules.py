@@ -380,6 +380,7 @@ def archived_document(record: Record) -> WorkflowReport:
         modified=record.ended,
         ended=record.ended,
         archived=True,
+        parent=record.parent,
         status=ended_text(record.state, error),
         arguments=_arguments_in(whole("value")),
         result=_shown(whole("result")),

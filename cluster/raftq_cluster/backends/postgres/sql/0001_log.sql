@@ -739,7 +739,7 @@ CREATE INDEX ON raftq.history (queue, ended, position);
 CREATE INDEX ON raftq.history (id, ended, position);
 CREATE INDEX ON raftq.history (key, ended, position) WHERE key <> '';
 CREATE INDEX ON raftq.history (outcome, ended, position) WHERE outcome > 0;
-CREATE INDEX ON raftq.history (created, id) WHERE is_workflow = 1;
+CREATE INDEX ON raftq.history (created, id) WHERE is_workflow > 0;
 
 CREATE TABLE raftq.history_stats (
     queue text COLLATE "C",
