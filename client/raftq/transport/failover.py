@@ -96,8 +96,7 @@ class Failover:
         if self._clusters is not None and began_at >= self._clusters.search_at:
             await self._begin_move(self._clusters)
         claim_key = document.idempotency_key if isinstance(document, ClaimRequest) else ""
-        # A ``forget`` that ends a claim goes only to the claim's node. If that is isolated, it needs the key later, to
-        # release a task that the leader has handed to the claim.
+        # A ``forget`` goes only to its claim's node: an isolated one needs the key to release the claim's task later.
         pinned = self._claims.get(document.keys[0]) if isinstance(document, ForgetRequest) else None
         while True:
             position = self._current if pinned is None else pinned
