@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         Schedule,
         Status,
         current_job,
+        current_jobs,
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
     from raftq.model.history import HistoryPage, HistoryRecord, WorkflowPage
@@ -131,6 +132,7 @@ _EXPORTS: "Final" = {
         "Schedule",
         "Status",
         "current_job",
+        "current_jobs",
     ),
     "raftq.model.tasks": (
         "Change",
@@ -243,6 +245,7 @@ __all__ = [
     "WorkflowPage",
     "WorkflowReport",
     "current_job",
+    "current_jobs",
     "current_step",
 ]
 

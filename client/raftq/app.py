@@ -17,6 +17,7 @@ from typing import (
     Concatenate,
     Final,
     ParamSpec,
+    TypeAlias,
     TypeVar,
     Unpack,
     get_args,
@@ -27,9 +28,22 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
-from raftq.jobs.config import JobOptions, WorkflowOptions, config_of
+from raftq.jobs.config import (
+    BatchJobOptions,
+    JobOptions,
+    WorkflowOptions,
+    batch_config_of,
+    config_of,
+)
 from raftq.jobs.definition import AppState, app_state, spec_of
-from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, handle_of
+from raftq.jobs.functions import (
+    AsyncBatchFunction,
+    AsyncFunction,
+    JobFunction,
+    SyncBatchFunction,
+    SyncFunction,
+    handle_of,
+)
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
 from raftq.jobs.job_state import State
@@ -44,6 +58,7 @@ from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.names import MAX_JOB_QUEUE_BYTES, SCHEDULES_SUFFIX, queues_of, role_of
+from raftq.worker.exceptions import Reject, RetryError, Snooze
 from raftq.worker.handlers import is_async_function
 from raftq.worker.log_records import add_job_to_log_records
 from raftq.worker.worker import Worker
@@ -52,6 +67,8 @@ from raftq.workflows import AsyncFlow, Flow, Workflow
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+# An element of a batch job's result. pyright removes only one class from ``R`` for each that is listed here.
+_Outcome: TypeAlias = R | Reject | Snooze | RetryError | Exception | BaseException
 
 WORKFLOW_KEEP: Final = "1d"
 TIMEOUT_S: Final = 5.0  # short, because jobs are often enqueued while a user waits
@@ -72,6 +89,35 @@ class _Decorator:
     def __call__(self, function: Callable[P, R], /) -> SyncFunction[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Any:
         """Register a function as a job."""
+        return self._make(function)
+
+
+class BatchJobDecorator:
+    """The decorator that ``@app.batch_job(…)`` returns."""
+
+    def __init__(self, make: Callable[[Callable[..., Any]], Any]) -> None:
+        self._make = make
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[_Outcome[R]]]], /
+    ) -> AsyncBatchFunction[T, R]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[[list[T]], Coroutine[Any, Any, Sequence[_Outcome[R]] | None]],
+        /,
+    ) -> AsyncBatchFunction[T, R | None]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Sequence[_Outcome[R]]], /
+    ) -> SyncBatchFunction[T, R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Sequence[_Outcome[R]] | None], /
+    ) -> SyncBatchFunction[T, R | None]: ...
+    def __call__(self, function: Callable[..., Any], /) -> Any:
+        """Register a function as a batch job."""
         return self._make(function)
 
 
@@ -205,13 +251,56 @@ class App(MigrationHints):
         queue = self._new_queue(function, options.get("name") or getattr(function, "__name__", ""))
         config = config_of(queue, options)
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
-        job_function: JobFunction[..., Any] = function_class(self, function, queue, config)
+        return self._register(function_class(self, function, queue, config))
+
+    def _register(self, job_function: JobFunction[..., Any]) -> JobFunction[..., Any]:
+        config, queue = spec_of(job_function).config, job_function.queue
         if config.keep_ms is not None:  # otherwise results are dropped, so any type will do
             spec_of(job_function).arguments.check_result()
         if config.schedule is not None:
             _check_needs_no_arguments(job_function)
         self.functions[queue] = job_function
         return job_function
+
+    def batch_job(
+        self,
+        *,
+        size: int,
+        wait: Duration = "50ms",
+        per_group: bool = False,
+        **options: Unpack[BatchJobOptions],
+    ) -> BatchJobDecorator:
+        """Register a function that handles many jobs in one call. ``enqueue`` takes one item, and makes an ordinary job.
+
+        The function takes a list of items. It returns a list with the result or the exception of each, or None. If it
+        raises, its jobs are retried in smaller batches, and only one that fails alone is dead-lettered.
+
+        ``options`` are those of :meth:`job`, except for ``schedule``, ``timezone`` and ``external``. The limits and
+        ``timeout`` count calls. Workers store ``size``, ``wait`` and ``per_group`` like ``max_running``.
+
+        Args:
+            size: a call begins when this many jobs are ready, and has no more; 1 to 1,000.
+            wait: a smaller call begins when the oldest job has been ready for this long.
+            per_group: each call has the jobs of one ``group``. The limits for each group and ``order="strict"`` need it.
+
+        Raises:
+            ValueError: as for :meth:`job`, or ``attempts`` is 1, or an option needs ``per_group``.
+            TypeError: as for :meth:`job`, or the function does not take one list.
+        """
+        given: Any = options
+        check_options("@app.batch_job", given, JobOptions.__annotations__, JOB_OPTION_EQUIVALENTS)
+
+        def add(function: Callable[..., Any]) -> JobFunction[..., Any]:
+            queue = self._new_queue(
+                function, given.get("name") or getattr(function, "__name__", "")
+            )
+            config = batch_config_of(queue, given, size, wait, per_group=per_group)
+            function_class = (
+                AsyncBatchFunction if is_async_function(function) else SyncBatchFunction
+            )
+            return self._register(function_class(self, function, queue, config))
+
+        return BatchJobDecorator(add)
 
     @overload
     def workflow(

@@ -3,6 +3,7 @@
 For example, ``client.queues()`` returns a list of :class:`Queue`. You do not create these objects yourself.
 """
 
+from raftq.app import BatchJobDecorator
 from raftq.client.async_client import ClaimedDocs
 from raftq.jobs.batch import Batch
 from raftq.model.tasks import TaskPage
@@ -55,6 +56,7 @@ __all__ = [
     "ActionResult",
     "Attempt",
     "Batch",
+    "BatchJobDecorator",
     "Begin",
     "ClaimedDocs",
     "Clock",

@@ -24,7 +24,7 @@ WAIT_S: Final = 90.0  # for the application to start, or to complete its calls; 
 
 
 class Call(NamedTuple):
-    """A job, a workflow or a stream, from its enqueue to its result. ``error`` is "" on success."""
+    """A job, some batch jobs, a workflow or a stream, from its enqueue to its result. ``error`` is "" on success."""
 
     kind: str
     paused_ns: (

@@ -1,4 +1,4 @@
-"""The application of a chaos run: jobs, a workflow and a stream, with default timeouts and leases.
+"""The application of a chaos run: jobs, batch jobs, a workflow and a stream, with default timeouts and leases.
 
 usage: python -m tests.chaos.shop PATH HOST:PORT...|URL...
 
@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from typing import Final
 
@@ -22,6 +23,7 @@ import raftq
 STEP_S: Final = 2.0  # so that nearly every fault hits a running step
 BETWEEN_CALLS_S: Final = 0.2
 CHUNKS: Final = 5
+BATCH_SIZE: Final = 4
 
 
 def record(*fields: object) -> None:
@@ -31,6 +33,15 @@ def record(*fields: object) -> None:
 async def echo(name: str) -> str:
     record("run", name)
     return name
+
+
+async def echo_all(names: list[str]) -> list[str]:
+    """Fail as a whole for a poison item. The check of repeated work sees only the calls that succeed."""
+    if any(name.endswith("poison") for name in names):
+        raise OSError("poison")
+    for name in names:
+        record("run", name)
+    return names if len(names) <= BATCH_SIZE else ["too many"] * len(names)
 
 
 async def charge(name: str) -> str:
@@ -57,12 +68,25 @@ class Shop:
     def __init__(self, path: str, url: str) -> None:
         self._app = app = raftq.App(path, url)
         self._echo, self._talk = app.job(keep="1h")(echo), app.job(talk)
+        self._echo_all = app.batch_job(size=BATCH_SIZE, attempts=3, keep="1h", max_running=2)(
+            echo_all
+        )
         self._order = app.workflow(order)
         serve = app.worker(concurrency=8).serve
         threading.Thread(target=lambda: asyncio.run(serve()), daemon=True).start()
 
     def job(self, name: str) -> bool:
         return self._echo.enqueue(name).result("5m") == name
+
+    def batch(self, name: str) -> bool:
+        """Fill one batch, and leave one to its ``wait``. Only the poison job may fail."""
+        names = [f"{name}/{number}" for number in range(BATCH_SIZE + 1)]
+        with self._app.batch():
+            poison, *jobs = [self._echo_all.enqueue(it) for it in (f"{name}/poison", *names)]
+        with suppress(raftq.JobFailed):
+            poison.result("5m")
+            return False
+        return [job.result("5m") for job in jobs] == names
 
     def workflow(self, name: str) -> bool:
         handle = self._order.enqueue(name)
@@ -97,7 +121,7 @@ def main(prefix: str, *addresses: str) -> None:
         path = f"{prefix}{first}"
         rotated = addresses[first:] + addresses[:first]
         shop = Shop(path, rotated[0] if "://" in rotated[0] else "raftq://" + ",".join(rotated))
-        for call in (shop.job, shop.workflow, shop.stream):
+        for call in (shop.job, shop.batch, shop.workflow, shop.stream):
             callers.append(threading.Thread(target=repeat, args=(call, path, is_over)))
             callers[-1].start()
     sys.stdin.read()

@@ -17,8 +17,7 @@ from itertools import starmap
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
-from raftq.wire.names import MAX_SNOOZE_MS
+from raftq.wire.names import MAX_SNOOZE_MS, SUSPECT_EXPIRED_LEASES
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW, OptionalFields
 from raftq_cluster.core.handlers import batches

@@ -10,7 +10,16 @@ from pathlib import Path
 from typing import Final
 
 import raftq
-from tests.workflows import answers, incidents, operators, properties, residency, streams, values
+from tests.workflows import (
+    answers,
+    batches,
+    incidents,
+    operators,
+    properties,
+    residency,
+    streams,
+    values,
+)
 
 CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "uninterrupted": properties.check_uninterrupted,
@@ -25,6 +34,7 @@ CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "updates": properties.check_updates,
     "answers": answers.check_answers,
     "rollbacks": properties.check_rollbacks,
+    "batches": batches.check_batches,
     "values": values.check_values,
 }
 CHECKS_WITH_FAULTS: Final[dict[str, Callable[[int], Counter[str]]]] = {

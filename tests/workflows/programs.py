@@ -111,6 +111,12 @@ class World:
     def interpreter(self, flow: Any) -> "Interpreter":
         return Interpreter(flow, self)
 
+    def define_job(self, app: raftq.App, nodes: dict[int, Node]) -> Any:
+        async def pack(label: int) -> int:
+            return await self.call(nodes[label], 0)
+
+        return app.job(attempts=1)(pack)
+
     async def call(self, node: Node, attempt: int) -> int:
         now = asyncio.get_running_loop().time()
         first = self.began.get((node.label, 0), now)
@@ -328,9 +334,6 @@ def app_of(
     async def order(flow: raftq.AsyncFlow, label: int) -> Any:
         return await interpret((code or world.interpreter)(flow), nodes[label], may_fail=may_fail)
 
-    async def pack(label: int) -> int:
-        return await world.call(nodes[label], 0)
-
     world.workflow = app.workflow(retry_on=())(order)
-    world.job = app.job(attempts=1)(pack)
+    world.job = world.define_job(app, nodes)
     return app

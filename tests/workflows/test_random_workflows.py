@@ -9,7 +9,16 @@ import pytest
 from raftq.wire.journal import forks
 from raftq.workflows import compatibility, fork_point
 from tests.support.mutation import mutate
-from tests.workflows import answers, incidents, operators, properties, residency, streams, values
+from tests.workflows import (
+    answers,
+    batches,
+    incidents,
+    operators,
+    properties,
+    residency,
+    streams,
+    values,
+)
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
@@ -38,6 +47,11 @@ def test_updates_of_random_workflows_keep_their_answers_under_faults():
 
 def test_validating_models_of_random_workflows_stay_the_same():
     assert sum(values.check_values(seed)["parcels of two releases"] for seed in range(8))
+
+
+def test_batch_children_of_random_workflows_fail_only_for_themselves():
+    counts = sum(map(batches.check_batches, (4, 5)), Counter())
+    assert all(counts[it] for it in ("results", "failures", "calls with several jobs"))
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -4,7 +4,7 @@ Each job carries the trace context of the span that enqueued it: the W3C fields 
 and attribute names follow OpenTelemetry's semantic conventions for messaging.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -22,7 +22,7 @@ from opentelemetry.trace import (
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from raftq.app import App
-from raftq.jobs.current import CurrentJob
+from raftq.jobs.current import CurrentJob, current_jobs
 from raftq.jobs.definition import app_state
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
@@ -36,7 +36,8 @@ _W3C: Final = TraceContextTextMapPropagator()
 def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
     """Create a span for each job that this program enqueues, each run of a job, and each attempt of a step.
 
-    The spans of a job belong to one trace, even if they come from different programs.
+    The spans of a job belong to one trace, even if they come from different programs. The call of a batch with several
+    jobs has one span in a trace of its own, which links to each of theirs.
 
     Args:
         app: the app whose jobs are traced.
@@ -46,7 +47,7 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
 
     @contextmanager
     def send(job: Job[Any], insert: Insert) -> Iterator[None]:
-        with _span(tracer, "send", insert.queue, job.id):
+        with _span(tracer, "send", insert.queue, [job.id]):
             context: dict[str, str] = {}
             _W3C.inject(context)
             if context:
@@ -57,10 +58,10 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
     @app.middleware
     def process(job: CurrentJob) -> Iterator[None]:
         span_context = trace.INVALID_SPAN_CONTEXT
+        jobs = [job] if running_step.get() else current_jobs()
+        senders = [_W3C.extract(each.trace_context) for each in jobs]
         try:
-            with _span(
-                tracer, "process", job.queue, job.id, _W3C.extract(job.trace_context)
-            ) as span:
+            with _span(tracer, "process", job.queue, [each.id for each in jobs], senders) as span:
                 if step := running_step.get():
                     span.update_name(f"step {step.name}")
                     span.set_attribute("raftq.step.key", step.key)
@@ -76,22 +77,27 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
 
 @contextmanager
 def _span(
-    tracer: Tracer, operation: str, queue: str, id_: str, sender: Context | None = None
+    tracer: Tracer, operation: str, queue: str, ids: Sequence[str], senders: Sequence[Context] = ()
 ) -> Iterator[Span]:
-    """Run the ``with`` block in a producer's span or, given a ``sender``, in a consumer's span of the sender's trace."""
-    sender_context = trace.get_current_span(sender).get_span_context()
+    """Run the ``with`` block in a producer's span or, given ``senders``, in a consumer's span that links to theirs."""
+    linked = [trace.get_current_span(sender).get_span_context() for sender in senders]
+    is_batch = len(ids) > 1
     with tracer.start_as_current_span(
         f"{operation} {queue}",
-        context=sender,
-        kind=SpanKind.PRODUCER if sender is None else SpanKind.CONSUMER,
+        context=Context() if is_batch else next(iter(senders), None),
+        kind=SpanKind.CONSUMER if senders else SpanKind.PRODUCER,
         attributes={
             "messaging.system": "raftq",
             "messaging.operation.name": operation,
             "messaging.operation.type": operation,
             "messaging.destination.name": queue,
-            "messaging.message.id": id_,
+            **(
+                {"messaging.batch.message_count": len(ids)}
+                if is_batch
+                else {"messaging.message.id": ids[0]}
+            ),
         },
-        links=[Link(sender_context)] if sender is not None and sender_context.is_valid else [],
+        links=[Link(context) for context in linked if context.is_valid],
         record_exception=False,
         set_status_on_exception=False,
     ) as span:

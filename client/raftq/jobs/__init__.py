@@ -4,7 +4,7 @@ See ``docs/jobs.md``.
 """
 
 from raftq.jobs.batch import PartialEnqueueError
-from raftq.jobs.current import CurrentJob, current_job
+from raftq.jobs.current import CurrentJob, current_job, current_jobs
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
 from raftq.jobs.scheduling.schedule import Schedule
@@ -17,4 +17,5 @@ __all__ = [
     "Schedule",
     "Status",
     "current_job",
+    "current_jobs",
 ]

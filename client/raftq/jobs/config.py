@@ -2,12 +2,12 @@
 
 import re
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import tzinfo
 from typing import Any, Final, Literal, TypedDict, get_args
 
 from raftq.jobs.scheduling.schedule import Schedule
-from raftq.wire.documents import Order
+from raftq.wire.documents import MAX_BATCH_SIZE, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
 from raftq.wire.names import POOL_PATTERN
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
@@ -24,13 +24,14 @@ _LIMITS: Final = (
     "rate_per_group",
     "burst",
     "order",
+    "batch_size",
+    "batch_wait_ms",
+    "batch_per_group",
 )
 DEFAULT_POOL: Final = "default"  # of the functions and workers that name no pool
 
 
-class WorkflowOptions(TypedDict, total=False):
-    """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
-
+class _CommonOptions(TypedDict, total=False):
     name: str
     attempts: int
     backoff: Duration | None
@@ -43,18 +44,30 @@ class WorkflowOptions(TypedDict, total=False):
     max_running: int | None
     max_running_per_group: int | None
     pool: str
-    schedule: Duration | Schedule
-    timezone: str | tzinfo
 
 
-class JobOptions(WorkflowOptions, total=False):
-    """The options of ``@app.job``."""
-
+class _ClaimOptions(TypedDict, total=False):
     rate: str | None
     rate_per_group: str | None
     burst: int | None
     order: Order | None
+
+
+class WorkflowOptions(_CommonOptions, total=False):
+    """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
+
+    schedule: Duration | Schedule
+    timezone: str | tzinfo
+
+
+class JobOptions(WorkflowOptions, _ClaimOptions, total=False):
+    """The options of ``@app.job``."""
+
     external: bool
+
+
+class BatchJobOptions(_CommonOptions, _ClaimOptions, total=False):
+    """The options of ``@app.job`` that ``@app.batch_job`` has too."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -75,6 +88,9 @@ class JobConfig:
     rate_per_group: str | None = None
     burst: int | None = None
     order: Order | None = None
+    batch_size: int | None = None  # these three are set for a batch job, and for no other
+    batch_wait_ms: int | None = None
+    batch_per_group: bool | None = None
     pool: str = DEFAULT_POOL
     schedule: Schedule | None
     is_external: bool = False  # workers do not run the job; a person or another program finishes it
@@ -87,7 +103,7 @@ class JobConfig:
             raise TypeError(f"retry_if= is a function of the exception, not {self.retry_if!r}")
 
     def limits(self) -> dict[str, Any]:
-        """Return the limits and the order that are set, as queue settings."""
+        """Return the limits, the order and the batch settings that are set, as queue settings."""
         return {name: value for name in _LIMITS if (value := getattr(self, name)) is not None}
 
     def is_retryable(self, error: BaseException | None) -> bool:
@@ -150,6 +166,32 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
     if "schedule" not in options:
         refuse_options(options.keys() & {"timezone"}, queue, "it has no schedule=")
     return config
+
+
+def batch_config_of(
+    queue: str, options: JobOptions, size: int, wait: Duration, *, per_group: bool
+) -> JobConfig:
+    """Like :func:`config_of`, for a batch job."""
+    refuse_options(
+        options.keys() & {"schedule", "timezone"}, "a batch job", "a schedule has no item"
+    )
+    refuse_options(options.keys() & {"external"}, "a batch job", "write @app.job(external=True)")
+    config = config_of(queue, options)
+    if type(size) is not int or not 1 <= size <= MAX_BATCH_SIZE:
+        raise ValueError(f"{queue}: size= is an integer from 1 to {MAX_BATCH_SIZE:,}")
+    if duration_ms(wait) > MAX_HISTORY_MS:
+        raise ValueError(f"{queue}: wait= can be at most {MAX_HISTORY_MS // DAY_MS} days")
+    if config.attempts == 1:
+        raise ValueError(
+            f"{queue}: with attempts=1, one bad item would dead-letter its whole batch: allow at least 2"
+        )
+    for name in ("max_running_per_group", "rate_per_group", "order"):
+        value = getattr(config, name)
+        if value and (name != "order" or value == "strict") and not per_group:
+            raise ValueError(f"{queue}: {name}={value!r} needs per_group=True")
+    return replace(
+        config, batch_size=size, batch_wait_ms=duration_ms(wait), batch_per_group=bool(per_group)
+    )
 
 
 def _check_limits(queue: str, config: JobConfig) -> None:

@@ -8,7 +8,7 @@ import msgspec
 from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
-from raftq.jobs.definition import active_run, app_state, options_of
+from raftq.jobs.definition import ActiveRun, active_run, app_state, options_of
 from raftq.jobs.functions import JobFunction, prepare, with_inherited
 from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
@@ -166,12 +166,26 @@ def current_job() -> CurrentJob:
     """Return the running job.
 
     Raises:
+        MisuseError: this function was not called by a job, or by a batch job, which has :func:`current_jobs`.
+    """
+    job: CurrentJob = _active_run().current_job()
+    return job
+
+
+def current_jobs() -> list[CurrentJob]:
+    """Return the job of each item of the running batch, in the order of the items. In any other job, return only that.
+
+    Raises:
         MisuseError: this function was not called by a job.
     """
+    jobs: list[CurrentJob] = _active_run().current_jobs()
+    return jobs
+
+
+def _active_run() -> ActiveRun:
     run = active_run.get()
     if in_workflow_body.get():
         raise MisuseError("a workflow has no current_job(): use its first argument, the flow")
     if run is None:
         raise MisuseError("no job is running: current_job() is for functions that a worker runs")
-    job: CurrentJob = run.current_job()
-    return job
+    return run

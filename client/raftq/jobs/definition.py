@@ -180,6 +180,11 @@ class ActiveRun(Protocol):
 
     def current_job(self) -> Any: ...
 
+    # For each job of a batch. ``state`` is that of the first.
+    def states(self) -> Sequence[RunningJob]: ...
+
+    def current_jobs(self) -> Any: ...
+
 
 class CollectingBatch(Protocol):
     """An open ``with app.batch()`` block."""

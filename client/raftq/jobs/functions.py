@@ -35,6 +35,7 @@ from raftq.jobs.definition import (
     CallOptions,
     JobApp,
     JobSpec,
+    RunningJob,
     active_run,
     app_state,
     current_batch,
@@ -54,7 +55,7 @@ from raftq.jobs.migration_hints import (
     MigrationHints,
     reject_unknown_options,
 )
-from raftq.jobs.serialization.arguments import Arguments
+from raftq.jobs.serialization.arguments import Arguments, ItemArguments
 from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.model.tasks import Insert, Task
 from raftq.postgres import insert as insert_in_transaction
@@ -65,6 +66,7 @@ from raftq.wire.names import HISTORY_HEADER, MAX_GROUP_BYTES, dead_letter_queue
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
@@ -95,7 +97,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self.function = function
         self.queue = queue
         self.dead_letter_queue = dead_letter_queue(queue)
-        self._spec = JobSpec(config, Arguments(function))
+        self._spec = JobSpec(config, (ItemArguments if config.batch_size else Arguments)(function))
         self.name = queue.rpartition("/")[2]
         self._options: CallOptions = {}  # set by options(), for the jobs that this copy enqueues
 
@@ -250,6 +252,26 @@ class AsyncFunction(JobFunction[P, R_co]):
         return result
 
 
+class SyncBatchFunction(JobFunction[[T], R]):
+    """A batch job function that is a ``def``. ``enqueue`` takes one item."""
+
+    def __call__(self, items: list[T], /) -> list[R | Exception]:
+        """Call the function directly with a list, and return what it returns."""
+        refuse_options(self._options, "a direct call", "call enqueue(…)")
+        results: list[R | Exception] = self.function(items)
+        return results
+
+
+class AsyncBatchFunction(JobFunction[[T], R]):
+    """A batch job function that is an ``async def``. ``enqueue`` takes one item."""
+
+    async def __call__(self, items: list[T], /) -> list[R | Exception]:
+        """Call the function directly with a list, and return what it returns."""
+        refuse_options(self._options, "a direct call", "call enqueue(…)")
+        results: list[R | Exception] = await self.function(items)
+        return results
+
+
 def handle_of(
     function: JobFunction[..., R], id_: str, *, key: str, is_replacement: bool = False
 ) -> Job[R]:
@@ -333,7 +355,7 @@ def prepare(
     key = stored_key(options["key"]) if "key" in options else ""
     at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
     # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
-    if inline_runner(function.app) is not None and not _is_running(function.queue, key):
+    if inline_runner(function.app) is not None and not _running_job(function.queue, key):
         at_ms = delay_s = None
     job = handle_of(function, _new_id(), key=key, is_replacement=bool(options.get("replace")))
     ref = ref_of(job)
@@ -473,20 +495,19 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
         current = run.state()
         if len(current.enqueued) < MAX_ENQUEUED_IDS:
             current.enqueued.add(ref_of(job).id)
-        if _is_running(insert.queue, insert.key):
-            current.add_follow_up(job, insert)
+        if same := _running_job(insert.queue, insert.key):
+            same.add_follow_up(job, insert)
             return True
     batch = current_batch.get()
     return batch is not None and batch.add(job, insert)
 
 
-def _is_running(queue: str, key: str) -> bool:
-    """Return whether the caller is the job with this key."""
+def _running_job(queue: str, key: str) -> RunningJob | None:
+    """Return the job with this key if it is the caller, or is in the caller's batch."""
     run = active_run.get()
     if run is None or not key:
-        return False
-    task = run.state().task
-    return (task.queue, task.key) == (queue, key)
+        return None
+    return next((it for it in run.states() if (it.task.queue, it.task.key) == (queue, key)), None)
 
 
 def _check_dependency_count(count: int) -> None:

@@ -67,7 +67,7 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
     try:
         result = await function.function(*args, **kwargs)
     except asyncio.CancelledError as error:
-        raise _reason_of(error) from None
+        raise reason_of(error) from None
     run.set_result(result)
     if run.is_large:
         await bridge_of(function.app.client).arun(run.check_result_size)
@@ -124,7 +124,7 @@ def is_async_middleware(middleware: Middleware) -> bool:
     return isasyncgenfunction(unwrap(middleware))
 
 
-def _reason_of(cancelled: asyncio.CancelledError) -> BaseException:
+def reason_of(cancelled: asyncio.CancelledError) -> BaseException:
     """Turn a cancellation by timeout into ``WorkTimeoutError``, so that middlewares see it as in a ``def`` job."""
     reason = cancelled.args[0] if cancelled.args else None
     if isinstance(reason, WorkTimeoutError):

@@ -98,6 +98,7 @@ class RunState:
         self.header = dict(job_state.header_of(task))
         self.new_fields: dict[str, Any] = {}  # the fields of the header that this run has set
         self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
+        self.is_in_shared_call = False  # with other jobs of a batch
         self._function = function
         self._base_value: dict[str, Any] | None = None  # caches ``job_state.base_value``
         # For the final commit: what ``then`` and ``modify_on_success`` have collected, and its size.
@@ -109,7 +110,7 @@ class RunState:
     def is_final(self, error: BaseException) -> bool:
         """Return whether the job is dead-lettered after this error."""
         reason = only_error(error)
-        if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
+        if self.is_in_shared_call or isinstance(reason, Snooze | StopWorker | FatalWorkerError):
             return False
         return spec_of(self._function).config.is_final(reason, self.attempt)
 

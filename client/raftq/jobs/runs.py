@@ -64,6 +64,12 @@ class Run:
         """Return what the run has changed about its job."""
         return self._objects()[0]
 
+    def current_jobs(self) -> list[CurrentJob]:
+        return [self.current_job()]
+
+    def states(self) -> list[RunState]:
+        return [self.state()]
+
     def _objects(self) -> tuple[RunState, CurrentJob]:
         """Create these objects on demand, because few functions need them.
 

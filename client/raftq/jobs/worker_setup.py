@@ -19,6 +19,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import held_jobs, job_state, results
+from raftq.jobs.batch_runs import batch_handler_of
 from raftq.jobs.config import DEFAULT_POOL, refuse_options
 from raftq.jobs.definition import JobApp, JobDefinition, app_state, spec_of
 from raftq.jobs.functions import JobFunction
@@ -105,7 +106,7 @@ def worker_of(
         if spec_of(function).is_workflow:
             cast(_WorkflowSpec, spec_of(function)).register(worker, app_state(app).middlewares)
         else:
-            handler = handler_of(function, app_state(app).middlewares)
+            handler = job_handler(function, app_state(app).middlewares)
             handle_jobs(worker, function, handler, spec_of(function).config.backoff_s)
     return worker
 
@@ -175,6 +176,12 @@ def _selected_queues(
     return selected
 
 
+def job_handler(function: JobFunction[..., Any], middlewares: Sequence[Middleware]) -> Any:
+    """Return the worker's handler for a job function, or for a batch job function."""
+    make = batch_handler_of if spec_of(function).config.batch_size else handler_of
+    return make(function, middlewares)
+
+
 def handle_jobs(
     worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
 ) -> None:
@@ -191,6 +198,7 @@ def handle_jobs(
         replacement=partial(held_jobs.replacement, queue=function.queue, keep_ms=config.keep_ms),
         failed_result=results.of_failure,
         timeout=config.timeout_s,
+        takes_batches=config.batch_size is not None,
     )
 
 

@@ -1,7 +1,7 @@
 """``app.inline()``: an :class:`InMemoryApp` that runs a worker after each call that can make a job ready.
 
 The worker is a real one, so jobs are retried and dead-lettered as in production, but without backoff. The clock stands
-still, and schedules and limits are not stored.
+still, and schedules and limits are not stored. So each batch has one job.
 
 After a blocking call, the worker's event loop runs in a background thread, and the caller's thread executes the ``def``
 jobs. They then see the test's thread-local state, such as a database transaction.
@@ -20,15 +20,15 @@ from typing import Any, Final, Self, TypeAlias
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.definition import app_state, spec_of
-from raftq.jobs.functions import AsyncFunction, JobFunction
-from raftq.jobs.handler import handler_of
-from raftq.jobs.worker_setup import WorkerApp, handle_jobs, runnable_functions
+from raftq.jobs.functions import JobFunction
+from raftq.jobs.worker_setup import WorkerApp, handle_jobs, job_handler, runnable_functions
 from raftq.model.tasks import Task
 from raftq.testing.jobs import InMemoryApp
 from raftq.testing.memory import node_of
 from raftq.transport.clock import SYSTEM_CLOCK
+from raftq.worker.batches import BatchCall
 from raftq.worker.exceptions import IncompatibleCode, Snooze, only_error
-from raftq.worker.handlers import Context, Handler, channel_of, uses_context_call
+from raftq.worker.handlers import Context, Handler, channel_of, is_async_function, uses_context_call
 from raftq.worker.interrupts import FunctionStopped
 from raftq.worker.worker import Worker
 
@@ -151,28 +151,37 @@ class InlineJobs(InMemoryApp):
     def _handler(
         self, app: WorkerApp, function: JobFunction[..., Any], calls: _Calls | None
     ) -> Handler:
-        handler: Any = handler_of(function, app_state(app).middlewares)
+        handler = job_handler(function, app_state(app).middlewares)
 
-        async def run_async(task: Task, context: Context) -> Any:
+        async def run_async(task: Task, context: Context | BatchCall) -> Any:
             with self._recording_error(task):
-                return await handler(task, context)
+                return self._recorded(task, context, await handler(task, context))
 
         @uses_context_call
-        def run_sync(task: Task, context: Context) -> Any:
+        def run_sync(task: Task, context: Context | BatchCall) -> Any:
             with self._recording_error(task):
                 call = partial(handler, task, context)
                 if calls is None:
-                    return call()
+                    return self._recorded(task, context, call())
                 try:
-                    return _call_in_thread(calls, call)
+                    return self._recorded(task, context, _call_in_thread(calls, call))
                 finally:
-                    channel = channel_of(context)
+                    channel = channel_of(
+                        context.contexts[0] if isinstance(context, BatchCall) else context
+                    )
                     if after := channel.after_commit:
                         channel.after_commit = lambda *args: _call_in_thread(
                             calls, partial(after, *args)
                         )
 
-        return run_async if isinstance(function, AsyncFunction) else run_sync
+        return run_async if is_async_function(handler) else run_sync
+
+    def _recorded(self, task: Task, context: Context | BatchCall, result: Any) -> Any:
+        """Return what a handler has returned. That of a batch returns the error of its job, instead of raising it."""
+        for outcome in [*context.left.values(), *result] if isinstance(context, BatchCall) else ():
+            if isinstance(outcome, BaseException):
+                self._record_error(task, outcome)
+        return result
 
     @contextmanager
     def _recording_error(self, task: Task) -> Iterator[None]:
@@ -180,14 +189,17 @@ class InlineJobs(InMemoryApp):
         try:
             yield
         except BaseException as error:
-            reason = only_error(error)
-            if isinstance(reason, IncompatibleCode):  # a test has no worker with other code
-                self._errors[task.id] = reason.__cause__ or TypeError(str(reason))
-            elif isinstance(reason, Snooze):
-                reason.scope = "job"  # the clock stands still, so other jobs would never run
-            elif not isinstance(reason, FunctionStopped | asyncio.CancelledError):
-                self._errors[task.id] = error
+            self._record_error(task, error)
             raise
+
+    def _record_error(self, task: Task, error: BaseException) -> None:
+        reason = only_error(error)
+        if isinstance(reason, IncompatibleCode):  # a test has no worker with other code
+            self._errors[task.id] = reason.__cause__ or TypeError(str(reason))
+        elif isinstance(reason, Snooze):
+            reason.scope = "job"  # the clock stands still, so other jobs would never run
+        elif not isinstance(reason, FunctionStopped | asyncio.CancelledError):
+            self._errors[task.id] = error
 
 
 async def _running_loop(_client: AsyncClient) -> asyncio.AbstractEventLoop:

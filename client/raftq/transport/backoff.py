@@ -17,5 +17,8 @@ class Backoff:
 
     def delay_s(self, rounds: int) -> float:
         """Return the delay in seconds before a retry. ``rounds`` is 0 for the first retry, 1 for the second."""
-        longest_s = min(self.max_s, self.first_s * 2.0 ** min(rounds, _MAX_DOUBLINGS))
-        return longest_s * (0.5 + random.random() / 2)  # noqa: S311 - jitter, not security
+        return self.longest_s(rounds) * (0.5 + random.random() / 2)  # noqa: S311 - jitter, not security
+
+    def longest_s(self, rounds: int) -> float:
+        """Return the delay without its jitter."""
+        return min(self.max_s, self.first_s * 2.0 ** min(rounds, _MAX_DOUBLINGS))

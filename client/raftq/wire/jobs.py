@@ -28,8 +28,6 @@ SCHEDULE_HEADER: Final = "schedule"
 MAX_SEARCHED_RUNS: Final = 100  # of a queue's tasks, for a run that was requeued or forked
 FUNCTION_HEADER: Final = "function"  # the task header that names a function in a shared queue
 ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
-# After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
-SUSPECT_EXPIRED_LEASES: Final = 2
 
 StateFilter: TypeAlias = Literal["", JobState]
 Outcome: TypeAlias = Literal[

@@ -39,6 +39,8 @@ MAX_GROUP_BYTES: Final = 64
 POOL_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"  # of the name of a worker pool
 MAX_STREAM_BYTES: Final = 16 * 2**20
 MAX_LEASE_MS: Final = 7 * 86_400_000
+# After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
+SUSPECT_EXPIRED_LEASES: Final = 2
 MAX_SNOOZE_MS: Final = 86_400_000  # of a group or queue; the task itself can be snoozed for longer
 MAX_PAUSE_REASON_CHARS: Final = 200
 # A failed child of a workflow ends like a cancelled task, with one of these reason codes.

@@ -5,7 +5,7 @@ that it has never seen. Only the same claim with the same idempotency key return
 their lease to expire, which counts as a crash of the worker and dead-letters an at-most-once job that has not run.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from raftq.client.async_client import AsyncClient
@@ -24,9 +24,12 @@ class _Claim(NamedTuple):
 
 
 class Claims:
-    """The consecutive claims of one loop, which wait up to ``wait_s`` for tasks."""
+    """The consecutive claims of one loop, which wait up to ``wait_s`` for tasks, or batches from ``batch_queues``."""
 
-    def __init__(self, client: AsyncClient, lease_s: float, wait_s: float) -> None:
+    def __init__(
+        self, client: AsyncClient, lease_s: float, wait_s: float, batch_queues: Collection[str] = ()
+    ) -> None:
+        self._batch_queues = batch_queues
         self._client = client
         self._lease_s = lease_s
         self._wait_s = wait_s
@@ -53,6 +56,7 @@ class Claims:
                 lease=self._lease_s,
                 wait=RETRY_WAIT_S if claim.key else READY_WAIT_S if ready else self._wait_s,
                 limit=claim.limit,
+                batch_queues=[it for it in self._batch_queues if it in claim.queues],
                 idempotency_key=claim.key,
             )
         except OutcomeUnknown as error:

@@ -29,7 +29,7 @@ import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Protocol
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded
@@ -108,6 +108,18 @@ class WorkerServices:
     """Set after the drain, when the processes that handlers have started are gone."""
 
 
+class SharedCall(Protocol):
+    """The call that the runs of a batch share; see :mod:`raftq.worker.batches`."""
+
+    def join(self, run: "TaskRun") -> "asyncio.Future[Any]": ...
+
+    def interrupt(self, run: "TaskRun", reason: BaseException) -> None: ...
+
+    def adjusted(
+        self, run: "TaskRun", completion: Completion, has_timed_out: bool
+    ) -> Completion: ...
+
+
 class TaskRun:
     """The handling of one task, from its claim to its commit. After ``begin``, callbacks drive the remaining steps.
 
@@ -121,6 +133,8 @@ class TaskRun:
         self._log = TaskLog(task, self._context_vars)
         self.phase: Phase = "unstarted"
         self.allows_next_claim = False  # the handler has ended, and the commit is on its way
+        self.batch: SharedCall | None = None  # set before ``begin``; it replaces the handler's call
+        self._shared: SharedCall | None = None  # the same, but not in a dependency handler
         self._services = services
         self._config = services.config(task.queue)
         # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
@@ -169,6 +183,8 @@ class TaskRun:
 
     def abandon(self) -> None:
         """Commit nothing, and free the slot even if the handler still runs. The task's lease then expires."""
+        if self._shared is not None:
+            self._shared.interrupt(self, FunctionStopped("the worker has stopped"))
         for future in (self._work, self._waiting):
             if future is not None:
                 future.cancel()
@@ -220,15 +236,18 @@ class TaskRun:
         completion = self._config.policy.before_work(self.lease.task)
         if self._replacement is not None:  # the task was changed between its claim and its start
             self._commit_replacement()
-        elif completion is None:
+        elif completion is not None:
+            self._commit(completion)
+        elif self.batch is None:
             self._start(self._handler, self.lease.context)
         else:
-            self._commit(completion)
+            self._shared, self._work = self.batch, self.batch.join(self)
+            self._watch_work(self._work, self._config.timeout_s)
 
     def _start(self, function: HandlerFunction, second_argument: object) -> None:
         """Start the handler or the dependency handler."""
         self._handler = function
-        self._interrupted_by = None
+        self._interrupted_by = self._shared = None
         self._is_stuck = False
         self._attempt = AttemptThreads()
         context = self.lease.context
@@ -262,7 +281,10 @@ class TaskRun:
         except Exception as error:  # noqa: BLE001 - a call with the wrong arguments fails before there is a coroutine
             self._commit(self._config.policy.retry_or_move(self.lease.task, error))
             return
-        self._work.add_done_callback(self._on_work_done)
+        self._watch_work(self._work, timeout_s)
+
+    def _watch_work(self, work: asyncio.Future[Any], timeout_s: float | None) -> None:
+        work.add_done_callback(self._on_work_done)
         if timeout_s is not None:
             self._deadline_s = self._services.clock.monotonic() + timeout_s
             self._timer = asyncio.ensure_future(self._services.clock.sleep(timeout_s))
@@ -301,15 +323,25 @@ class TaskRun:
         """Interrupt a running handler, but only once: a second exception could abort its ``finally`` block."""
         if self._work is None or self._work.done() or self._interrupted_by:
             return
+        self._interrupted_by = cause
+        self._cancel_timer()
+        if self._shared is not None:
+            self.lease.channel.stop()
+            self._shared.interrupt(self, reason)
+            return
         assert self._attempt is not None
-        self._interrupted_by, self._attempt.is_interrupted = cause, True
+        self._attempt.is_interrupted = True
         self.lease.channel.stop()  # the handler's flag for any interruption, despite its name
         if self._handler.is_async:
             self._work.cancel(reason)
         else:
             assert self._call is not None
             self._call.interrupt(reason)
-        self._cancel_timer()
+        self.watch_interrupted()
+
+    def watch_interrupted(self) -> None:
+        """Report the handler as blocked if it does not end soon after its interruption."""
+        assert self._work is not None
         # Unless it is lost, the lease is renewed until the handler has ended, so that two runs of a task never overlap.
         if self.lease.end_reason != "drain":
             timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
@@ -371,9 +403,14 @@ class TaskRun:
             _ignore_result(work)
             self._commit_replacement()
         elif was_aborted:
-            self._commit(self._completion_after_drain(work))
+            self._commit(self._adjusted(self._completion_after_drain(work)))
         else:
-            self._commit(self._completion_of_result(work))
+            self._commit(self._adjusted(self._completion_of_result(work)))
+
+    def _adjusted(self, completion: Completion) -> Completion:
+        if self._shared is None:
+            return completion
+        return self._shared.adjusted(self, completion, self._interrupted_by == "timeout")
 
     def _completion_after_drain(self, work: asyncio.Future[Any]) -> Completion:
         """Return what to commit for a handler that the end of the drain has interrupted. It may still be running."""

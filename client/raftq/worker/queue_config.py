@@ -1,12 +1,49 @@
 """A worker's configuration for one queue: the arguments of ``Worker._handle``, or else the worker's defaults."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from raftq.model.tasks import Task
 from raftq.worker.completions import Replacement
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.retry_policy import RetryPolicy
+
+# How many failed calls one that works explains as poison. Bisecting a batch with one poison task needs one for each.
+FAILURES_PER_SUCCESS: Final = 3
+FIRST_PROBES: Final = 16  # at the start of what looks like an outage, each failed batch sends one
+PROBE_INTERVAL_MS: Final = 1_000  # between further ones
+
+
+class CallHistory:
+    """Tells an outage from poison tasks, by the batch calls of one queue in one worker.
+
+    Halving a failed batch finds a poison task, but in an outage it would leave a backlog of single tasks. So only calls
+    that work earn the right to halve. Those of halves and probes add up, because many tasks may be poison.
+    """
+
+    def __init__(self) -> None:
+        self._halvings = FAILURES_PER_SUCCESS
+        self._probes = 0  # since the last call that has returned
+        self._probed_ms = 0
+
+    def add_success(self, was_restricted: bool) -> None:
+        """Record a call that has returned. ``was_restricted``: one of its tasks had a ``max_batch``."""
+        self._halvings = FAILURES_PER_SUCCESS + (self._halvings if was_restricted else 0)
+        self._probes = 0
+
+    def add_failure(self) -> bool:
+        """Record a call that has failed, and return whether that looks like an outage."""
+        is_outage = not self._halvings
+        self._halvings = max(0, self._halvings - 1)
+        return is_outage
+
+    def add_probe(self, now_ms: int) -> bool:
+        """Return whether to retry one task of a failed batch alone. If the failures are poison, it probably succeeds."""
+        if self._probes >= FIRST_PROBES and 0 <= now_ms - self._probed_ms < PROBE_INTERVAL_MS:
+            return False
+        self._probes, self._probed_ms = self._probes + 1, now_ms
+        return True
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -16,6 +53,8 @@ class QueueConfig:
     handler: HandlerFunction
     policy: RetryPolicy
     timeout_s: float | None
+    takes_batches: bool = False  # see :mod:`raftq.worker.batches`
+    calls: CallHistory = field(default_factory=CallHistory)
     replacement: Callable[[Task], Replacement | None] | None = None
     """Gets a running task that another client may have changed, and returns what that client asks for, if anything.
 

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from raftq.errors import InvalidRequest
 from raftq.model.tasks import Modification, Task, next_attempt
 from raftq.transport.backoff import Backoff
-from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
+from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
 from raftq.worker.completions import DONE, Completion, with_lists
 from raftq.worker.error_text import format_error, truncate

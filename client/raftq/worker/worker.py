@@ -35,6 +35,7 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_s
+from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.worker.attempt_threads import watch_threads
 from raftq.worker.blocked_loop import FallbackRenewer
 from raftq.worker.child_processes import ChildProcesses
@@ -123,13 +124,16 @@ class WorkerControl:
         failed_value: Callable[[Task], object] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
         failed_result: Callable[[Task, BaseException], object] | None = None,
+        takes_batches: bool = False,
     ) -> None:
         """Give one of the worker's queues its own handler and retry policy. Call this before the worker runs.
 
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
         not in ``retry_on`` moves the task to the dead-letter queue at once.
 
-        The last four arguments are hooks for jobs, and must not raise. ``retry_if`` narrows ``retry_on``.
+        With ``takes_batches``, the handler is called once for each batch; see :mod:`raftq.worker.batches`.
+
+        The other arguments are hooks for jobs, and must not raise. ``retry_if`` narrows ``retry_on``.
         ``failed_value`` returns the value to store in a failed task.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
         ``failed_result`` returns the ``result`` of a move to the dead-letter queue, for the task's parent.
@@ -150,7 +154,11 @@ class WorkerControl:
         }
         given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}
         policy = replace(self._policy, retry_on=retry_on, **given)
+        if takes_batches and 0 < policy.max_expired_leases <= SUSPECT_EXPIRED_LEASES:
+            # Only a suspect runs alone, so fewer crashes would dead-letter a whole batch.
+            policy = replace(policy, max_expired_leases=SUSPECT_EXPIRED_LEASES + 1)
         self.configs[queue] = QueueConfig(
+            takes_batches=takes_batches,
             handler=wrap_handler(handler),
             policy=policy,
             timeout_s=None if timeout is None else duration_s(timeout),
@@ -413,12 +421,13 @@ class Worker:
         self.state = "running"
         start_hook = self._control.on_start
         isolation = self._control.isolation = Isolation(self._slots, services)
-        claims = Claims(services.client, self._lease_s, WAIT_S)
+        batch_queues = [name for name, it in self._control.configs.items() if it.takes_batches]
+        claims = Claims(services.client, self._lease_s, WAIT_S, batch_queues)
         while True:
             capacity = self._slots.capacity()
             if self._max_tasks:
                 capacity = min(capacity, self._max_tasks - self.stats.claimed)
-                if self.stats.claimed == self._max_tasks and self._slots.are_all_started():
+                if self.stats.claimed >= self._max_tasks and self._slots.are_all_started():
                     self.stop_when_done()
                     return
             if capacity <= 0:

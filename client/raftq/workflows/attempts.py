@@ -276,6 +276,12 @@ class Attempt:
         """Refuse, because what a job does at its end, such as ``then``, would be lost in a step."""
         raise MisuseError("a step has no current_job(): use current_step()")
 
+    def current_jobs(self) -> NoReturn:
+        self.current_job()
+
+    def states(self) -> list[RunState]:
+        return [self.state()]
+
     async def _call_async(self) -> Any:
         if not self._environment.middlewares:
             return await self._step.call()

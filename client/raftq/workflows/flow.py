@@ -654,6 +654,8 @@ def _check_step(function: Any, pool: str) -> None:
         raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
     if isinstance(function, JobFunction):
         config, advice = spec_of(function).config, f"write flow.child({function.name}, …)"
+        if config.batch_size:
+            raise MisuseError(f"a batch job cannot be a step: {advice}")
         refuse_options(options_of(function), "a step", advice)
         refuse_options(["external"] if config.is_external else config.limits(), "a step", advice)
         if config.pool not in (DEFAULT_POOL, pool):

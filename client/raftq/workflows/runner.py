@@ -23,11 +23,12 @@ from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire.job_header import InvalidHeader, read_header
-from raftq.wire.jobs import ON_REQUEST, SUSPECT_EXPIRED_LEASES
+from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal import signals
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.wire.journal.forks import fork_advice, has_failed, resumed_journal
+from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import running_task

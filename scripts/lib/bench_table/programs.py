@@ -116,6 +116,7 @@ PROGRAMS = (
     Program("compare", "rabbitmq.py", is_long=True, takes_scale=True),
     Program("celery", "celery_brokers.py", is_long=True, takes_scale=True),
     Program("workflows", "workflows.py", is_long=True),
+    Program("batches", "batch_jobs.py", takes_scale=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
     Program(

@@ -165,6 +165,20 @@ def test_dashboard_handles_empty_errors_and_odd_queue_names(shop: Shop) -> None:
     assert shop.errors == []
 
 
+def test_queue_page_shows_mean_batch_size_and_why_tasks_wait(shop: Shop) -> None:
+    queue = "/shop/embed"
+    shop.client.configure(queue, batch_size=4)
+    shop.client.put_many(Insert(queue, {"item": "text"}) for _ in range(7))
+    shop.client.delete(*shop.client.claim(queue, limit=2, batch_queues=[queue]))
+    shop.client.configure(queue, batch_wait="1h", batch_per_group=False)
+    shop.client.put(queue, {"item": "text"})
+    page = shop.open(f"queue.html?name={queue}")
+    expect(page.get_by_label("Timings", exact=True)).to_contain_text("Mean batch size: 3.5")
+    expect(page.locator("main")).to_contain_text("starts when it has 4 tasks")
+    page.context.close()
+    assert shop.errors == []
+
+
 def test_queue_page_lists_largest_groups_and_what_holds_them_back(shop: Shop) -> None:
     groups = ["acme"] * 3 + ["<b>globex"] * 2 + [""]
     shop.client.put_many(Insert("/shop/classify", {}, group=group) for group in groups)

@@ -169,3 +169,17 @@ def test_steps_and_children_of_workflow_are_in_its_trace() -> None:
         "process /shop/pack",
     ]
     assert len({span.context.trace_id for span in spans()}) == 1
+
+
+def test_span_of_batch_links_to_trace_of_each_job() -> None:
+    batched = App("/batched")
+    trace_jobs(batched, provider)
+    store = batched.batch_job(size=2, name="store", order="fifo")(lambda _rows: None)
+    exporter.clear()
+    with InMemoryApp(batched) as jobs:
+        store.enqueue(1)
+        store.enqueue(2)
+        jobs.advance()
+    *sent, call = spans()
+    assert [link.context.span_id for link in call.links] == [span.context.span_id for span in sent]
+    assert (call.parent, (call.attributes or {})["messaging.batch.message_count"]) == (None, 2)

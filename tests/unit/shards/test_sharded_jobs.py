@@ -48,3 +48,20 @@ async def test_batch_for_several_shards_raises_and_enqueues_nothing(paths):
                 assert await asyncio.to_thread(client.queues) == []
         finally:
             await server.stop(1.0)
+
+
+async def test_worker_gets_batches_from_several_shards():
+    calls, apps = [], [raftq.App("/shop"), raftq.App("/mail")]
+
+    async def note(items: list[int]) -> None:
+        calls.append(sorted(items))
+
+    functions = [app.batch_job(size=3, wait="20ms", order="fifo")(note) for app in apps]
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        async with serving(worker := apps[0].worker(apps[1], client=client)):
+            for function in functions:
+                await client.put_many(
+                    [raftq.Insert(function.queue, {"item": it}) for it in range(5)]
+                )
+            await until(lambda: worker.stats.done == 10)
+        assert sorted(calls) == [[0, 1, 2], [0, 1, 2], [3, 4], [3, 4]]

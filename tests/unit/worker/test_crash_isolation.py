@@ -238,3 +238,27 @@ async def test_long_task_idles_the_worker_only_once_and_suspect_runs_later(clien
         await clock.advance(0)
         assert gates.running == {"s"}
         assert gates.started[-1].expired_leases == 2
+
+
+@pytest.mark.parametrize("max_expired_leases", [1, 4])
+async def test_batch_job_that_crashes_its_worker_is_the_only_dead_letter(
+    app, client, other, clock, max_expired_leases
+):
+    has_crashed, done = asyncio.Event(), []
+
+    @app.batch_job(size=8, wait=0)
+    async def work(items: list[int]) -> None:
+        if 5 in items:
+            has_crashed.set()
+            await asyncio.Event().wait()
+        done.extend(items)
+
+    for item in range(20):
+        await other.put(work.queue, {"item": item})
+    await restart_after_each_crash(
+        lambda: app.worker(client=client, concurrency=2, max_expired_leases=max_expired_leases),
+        has_crashed,
+        clock,
+    )
+    assert [task.value["item"] for task in await other.tasks(work.dead_letter_queue)] == [5]
+    assert (set(done), await other.tasks(work.queue)) == (set(range(20)) - {5}, [])

@@ -46,6 +46,7 @@ _EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 # The queue settings that code can write, each with the argument of ``raftq queues set`` that takes it back.
 _RESETS: Final = {
     **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group", "burst"), 0),
+    "batch_size": 0,
     "order": "random",
     "history_ms": "inherit",
 }
@@ -255,9 +256,19 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
             _warn_about_extra_settings(function, current)
         if any(current.get(name) != value for name, value in limits.items()):
             try:
-                await client.configure(queue, **limits)
+                await client.configure(queue, **_as_keywords(limits))
             except PermissionDenied as error:
-                raise PermissionDenied(_permission_hint(queue, limits), code=error.code) from error
+                raise PermissionDenied(
+                    _permission_hint(queue, _as_keywords(limits)), code=error.code
+                ) from error
+
+
+def _as_keywords(limits: dict[str, Any]) -> dict[str, Any]:
+    """Return settings as the arguments of ``configure`` and of ``raftq queues set``."""
+    return {
+        name.removesuffix("_ms"): f"{value}ms" if name.endswith("_ms") else value
+        for name, value in limits.items()
+    }
 
 
 def _warn_about_extra_settings(function: JobDefinition, current: dict[str, Any]) -> None:

@@ -8,10 +8,10 @@ once more at the first use.
 """
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequence, Sequence
 from contextlib import suppress
-from types import SimpleNamespace
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from types import SimpleNamespace, UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 from raftq.jobs.migration_hints import hint_for_call
 from raftq.jobs.serialization import codec
@@ -22,6 +22,7 @@ from raftq.worker.signatures import annotations_of, signature_of
 
 _RESULT: Final = "result"  # the name of a result in errors
 _SCALARS: Final = (str, int, float, bool)  # encoding and decoding leave them as they are
+_LISTS: Final = (list, Sequence, MutableSequence, Collection, Iterable)
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
 _POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
@@ -41,9 +42,12 @@ class Result:
 
     def _read_hints(self) -> dict[str, Any]:
         """Set the fields that depend on the type hints. Return the hints, for the same method of ``Arguments``."""
-        hints, self._unresolved = _hints_of(self._function)
+        hints, self._unresolved = self._find_hints()
         self._result_type = _decodable_type(hints.get("return", Any))
         return hints
+
+    def _find_hints(self) -> tuple[dict[str, Any], set[str]]:
+        return _hints_of(self._function)
 
     def _resolve_late_hints(self) -> None:
         """Resolve the type hints once more, because the module may define a type after the function."""
@@ -224,6 +228,62 @@ class Arguments(Result):
             else:
                 positional.append(value)
         return positional, named
+
+
+class ItemArguments(Arguments):
+    """For a function of a list: a job has the argument ``item``, and it and the result have the types of the elements.
+
+    Raises:
+        TypeError: as for ``Arguments``, or the function does not take one list.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        try:
+            (self._list_name,) = signature_of(function).bind([]).arguments
+        except TypeError as error:
+            raise TypeError(f"a batch job takes one argument, the list of items: {error}") from None
+        self._of_list = function
+        super().__init__(lambda item: item)
+
+    def _find_hints(self) -> tuple[dict[str, Any], set[str]]:
+        hints, unresolved = _hints_of(self._of_list)
+        hint = hints.get(self._list_name, Any)
+        (item,) = _elements_of(hint) or ((Any,) if hint is Any else (None,))
+        if item is None:
+            raise TypeError(
+                f"a batch job gets a list: write {self._list_name}: list[…], not {hint}"
+            )
+        results = [
+            option
+            for returned in _options_of(hints.get("return", Any))
+            for element in _elements_of(returned) or [returned if returned is type(None) else Any]
+            for option in _options_of(element)
+            if not (isinstance(option, type) and issubclass(option, BaseException))
+        ]
+        result: Any = Any if Any in results or not results else Union[tuple(results)]  # noqa: UP007
+        names = {self._list_name: "item", "return": "return"}
+        return {"item": item, "return": result}, {names[it] for it in unresolved & names.keys()}
+
+
+def _unwrapped(hint: Any) -> Any:
+    """Return what a ``type`` statement names."""
+    return getattr(hint, "__value__", hint)
+
+
+def _options_of(hint: Any) -> tuple[Any, ...]:
+    return (
+        get_args(_unwrapped(hint))
+        if get_origin(_unwrapped(hint)) in (Union, UnionType)
+        else (hint,)
+    )
+
+
+def _elements_of(hint: Any) -> tuple[Any, ...]:
+    """Return the type of a list's elements as the only item, or () if ``hint`` is not that of a list."""
+    hint = _unwrapped(hint)
+    if get_origin(hint) is Annotated:
+        return _elements_of(get_args(hint)[0])
+    return (get_args(hint) or (Any,)) if (get_origin(hint) or hint) in _LISTS else ()
 
 
 def _with_keywords(named: dict[str, Any], name: str, keywords: dict[str, Any]) -> dict[str, Any]:

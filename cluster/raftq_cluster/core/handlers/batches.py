@@ -10,7 +10,7 @@ a worker sets, or by expired leases. In a sorted order, the batch ends before a 
 the next one. In random order, that task displaces other members, because it might otherwise never come first.
 """
 
-from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
+from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq_cluster.core.field_types import OptionalFields, headers_of
 from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import TaskRow

@@ -109,7 +109,7 @@ const timings = ({ waited_ms: waited, ran_ms: ran, mean_batch_size: batchSize })
     ${table('plain', [['Tasks', 'sr-only'], ...PERCENTILES.map((title) => [title, 'n'])],
       [['Wait time', waited], ['Run time', ran]].map(([what, times]) => times && html`
         <tr><td class="none">${what}</td>${PERCENTILES.map((name) => html`<td class="n">${formatElapsed(times[name])}</td>`)}</tr>`))}
-    ${batchSize && html`<p class="note foot">Mean batch size: <b>${exact(Math.round(batchSize * 10) / 10)}</b>. Filling a batch counts as wait time.</p>`}
+    ${batchSize && html`<p class="note foot">Mean batch size: <b>${exact(batchSize)}</b>. Filling counts as wait time.</p>`}
   </section>`
 
 const largestGroups = (groups) => html`

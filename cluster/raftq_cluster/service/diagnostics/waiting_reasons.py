@@ -23,9 +23,8 @@ from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason, ReasonCode, Snoozed
 from raftq.wire.durations import format_duration
 from raftq.wire.groups import Group
-from raftq.wire.jobs import SUSPECT_EXPIRED_LEASES
 from raftq.wire.journal.forks import advised_step, fork_command
-from raftq.wire.names import is_done_queue, role_of
+from raftq.wire.names import SUSPECT_EXPIRED_LEASES, is_done_queue, role_of
 from raftq.wire.printable import printable
 from raftq.wire.worker_names import host_of
 from raftq_cluster.backends.api import WorkerStatus

@@ -1,0 +1,180 @@
+"""The handler with which a worker runs a batch job function: one call for the jobs of a batch.
+
+Each job goes through the stages of :mod:`raftq.jobs.runs` by itself, and an error in them is the outcome of that job
+alone. Only the middlewares and the function are shared. :mod:`raftq.worker.batches` describes the worker's side.
+"""
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+from raftq.client.sync_client import bridge_of
+from raftq.errors import MisuseError
+from raftq.jobs.current import CurrentJob
+from raftq.jobs.definition import active_run, spec_of
+from raftq.jobs.dependencies import Headers, aended_jobs, ended_jobs
+from raftq.jobs.functions import JobFunction
+from raftq.jobs.handler import Middleware, around, around_async, reason_of
+from raftq.jobs.run_state import RunState
+from raftq.jobs.runs import Run
+from raftq.model.tasks import Task
+from raftq.worker.batches import BatchCall
+from raftq.worker.exceptions import Snooze
+from raftq.worker.handlers import Context, is_async_function, uses_context_call
+
+
+def batch_handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware]) -> Any:
+    """Return the worker's handler for a batch job function. It is an ``async def`` if the function is one."""
+    app = function.app
+
+    async def run_async(_task: Task, call: BatchCall) -> list[object]:
+        batch = BatchRun(function, call)
+        for context, run in batch.unstarted():
+            with batch.leaving_on_error(context):
+                ids = run.parent_ids
+                batch.add(run, await aended_jobs(app, ids) if ids else {})
+        if not batch.runs:
+            return batch.commits()
+        with batch.active():
+            async with around_async(batch.runs[0].current_job(), middlewares):
+                try:
+                    batch.set_results(await function.function(batch.items))
+                except asyncio.CancelledError as error:
+                    raise reason_of(error) from None
+        for run in batch.large_runs():
+            with batch.failing_on_error(run):
+                await bridge_of(app.client).arun(run.check_result_size)
+        return batch.commits()
+
+    @uses_context_call
+    def run_sync(_task: Task, call: BatchCall) -> list[object]:
+        batch = BatchRun(function, call)
+        for context, run in batch.unstarted():
+            with batch.leaving_on_error(context):
+                batch.add(run, ended_jobs(app, run.parent_ids) if run.parent_ids else {})
+        if not batch.runs:
+            return batch.commits()
+        with batch.active(), around(batch.runs[0].current_job(), middlewares):
+            batch.set_results(call.call(function.function, batch.items))
+        for run in batch.large_runs():
+            with batch.failing_on_error(run):
+                bridge_of(app.client).run(run.check_result_size)
+        return batch.commits()
+
+    return run_async if is_async_function(function.__wrapped__) else run_sync
+
+
+class BatchRun:
+    """The runs of the jobs of one batch.
+
+    In the order ``strict``, the jobs after the first that does not succeed are released, without counting an attempt.
+    """
+
+    def __init__(self, function: JobFunction[..., Any], call: BatchCall) -> None:
+        self.runs: list[Run] = []  # of the jobs that are in the call
+        self.items: list[Any] = []
+        self._function, self._call = function, call
+        self._is_strict = spec_of(function).config.order == "strict"
+        self._errors: dict[Run, BaseException] = {}
+
+    # --- before the call --------------------------------------------------------------------------
+
+    def unstarted(self) -> Iterator[tuple[Context, Run]]:
+        """Yield a run for each job that may be in the call. The others leave it."""
+        for context in self._call.contexts:
+            if self._is_strict and self._call.left:
+                self._call.leave(context, Snooze(0))
+                continue
+            with self.leaving_on_error(context):
+                run = Run(self._function, context.task, context)
+                if commit := run.early_commit():  # the job has expired
+                    self._call.leave(context, commit)
+            if context not in self._call.left:
+                yield context, run
+
+    @contextmanager
+    def leaving_on_error(self, context: Context) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+            self._call.leave(context, error)
+
+    def add(self, run: Run, parents: Headers) -> None:
+        """Decode the item of a job, and put it into the call."""
+        (item,), _ = run.decode_arguments(parents)
+        self.runs.append(run)
+        self.items.append(item)
+
+    # --- during the call: the protocol ``ActiveRun`` ----------------------------------------------
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        self.state().is_in_shared_call = len(self.runs) > 1
+        token = active_run.set(self)
+        try:
+            yield
+        finally:
+            active_run.reset(token)
+
+    def state(self) -> RunState:
+        return self.runs[0].state()
+
+    def states(self) -> list[RunState]:
+        return [run.state() for run in self.runs]
+
+    def current_job(self) -> NoReturn:
+        raise MisuseError("a batch has no current_job(): current_jobs() has the job of each item")
+
+    def current_jobs(self) -> list[CurrentJob]:
+        return [run.current_job() for run in self.runs]
+
+    # --- after the call ---------------------------------------------------------------------------
+
+    def set_results(self, returned: object) -> None:
+        """Give each job its element of what the function has returned. Raise if that is not one for each item."""
+        results = [None] * len(self.runs) if returned is None else _as_list(returned)
+        if len(results) != len(self.runs):
+            raise ValueError(
+                f"the function returned {len(results)} results for {len(self.runs)} items"
+            )
+        for run, result in zip(self.runs, results, strict=True):
+            if isinstance(result, BaseException):
+                self._errors[run] = result
+            else:
+                with self.failing_on_error(run):
+                    run.set_result(result)
+
+    @contextmanager
+    def failing_on_error(self, run: Run) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+            self._errors[run] = error
+
+    def large_runs(self) -> list[Run]:
+        return [run for run in self.runs if run.is_large]
+
+    def commits(self) -> list[object]:
+        """Return the outcome of each job in the call: its final commit, or its exception."""
+        outcomes: list[object] = []
+        for run in self.runs:
+            if run not in self._errors:
+                outcomes.append(run.final_commit())
+                continue
+            outcomes.append(self._errors[run])
+            if self._is_strict:
+                return outcomes + [Snooze(0)] * (len(self.runs) - len(outcomes))
+        return outcomes
+
+
+def _as_list(returned: object) -> list[object]:
+    """Return a list, a tuple or an array as a list. Raise TypeError for anything else."""
+    is_sequence = isinstance(returned, Sized) and not isinstance(
+        returned, str | bytes | Mapping | set | frozenset
+    )
+    if not (is_sequence and isinstance(returned, Iterable)):
+        raise TypeError(
+            f"the function returned a {type(returned).__name__}: return a list with a result for each item, or None"
+        )
+    return list(returned)

@@ -1,0 +1,194 @@
+"""Call a handler once for the tasks of a batch, and retry them so that only a guilty one is dead-lettered.
+
+Each task keeps its own :class:`~raftq.worker.execution.TaskRun`, with its lease, timeout and commit. Only the call is
+shared. It is interrupted when all its tasks are, so one that is cancelled or lost waits for the others.
+
+A call that fails does not show which task is at fault. It counts as an attempt of each, but dead-letters none, unless it
+had only one. The retry's ``max_batch`` is set by the first line that applies:
+
+    the next attempt is the last, or the error is not to be retried    1
+    it is an outage (see ``CallHistory``)                              no limit, or 1 for a probe
+    otherwise                                                          half of this call
+
+Retries have no random jitter, which would scatter a batch. Instead, tasks that fail at about the same time return together.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from msgspec import UNSET
+
+from raftq.model.tasks import Change, Modification, Task, next_attempt
+from raftq.worker.attempt_threads import AttemptThreads
+from raftq.worker.completions import Completion
+from raftq.worker.deadlines import Limit
+from raftq.worker.exceptions import RetryError
+from raftq.worker.execution import TaskRun, WorkerServices
+from raftq.worker.handlers import Context
+from raftq.worker.interrupts import InterruptibleCall, call_directly
+from raftq.worker.queue_config import QueueConfig
+
+_NO_CLAIM: Final = -1  # an overrun of this claim is charged to no task, and so counts as a crash
+_STEPS_PER_BACKOFF: Final = 4  # a retry comes up to a quarter of its backoff early, to meet others
+
+
+class BatchCall:
+    """One call for the tasks of a batch. The handler gets the first task and this object.
+
+    The handler returns an outcome for each of :attr:`contexts` that it has not passed to :meth:`leave`. An outcome is
+    what the handler of a single task would return, or the exception that it would raise.
+    """
+
+    def __init__(self, services: WorkerServices, config: QueueConfig) -> None:
+        self.contexts: list[Context] = []
+        """Those of the tasks, in the queue's order."""
+        self.call: Callable[..., Any] = call_directly
+        """As ``HandlerChannel.call``."""
+        self.left: dict[Context, object] = {}
+        """The outcomes that :meth:`leave` has set."""
+        self._services, self._config = services, config
+        self._waiting: dict[Context, tuple[TaskRun, asyncio.Future[Any]]] = {}
+        self._interrupted: dict[Context, BaseException] = {}  # with the reasons
+        self._work: asyncio.Future[Any] | None = None
+        self._interruptible, self._attempt = InterruptibleCall(), AttemptThreads()
+        # Known when the call has ended.
+        self._called: list[Context] = []
+        self._has_raised = False
+        self._is_outage: bool | None = None  # None until a failure of the call is recorded
+
+    def leave(self, context: Context, outcome: object) -> None:
+        """For the handler, from any thread: end a task before the call, for example because it cannot be decoded."""
+        self.left[context] = outcome
+        self._services.threads.loop.call_soon_threadsafe(self._end_early, context)
+
+    # --- the call ---------------------------------------------------------------------------------
+
+    def join(self, run: TaskRun) -> "asyncio.Future[Any]":
+        """Return a future for the outcome of a run. All runs must join in the same turn of the event loop."""
+        loop, context = self._services.threads.loop, run.lease.context
+        if not self.contexts:
+            loop.call_soon(self._start)
+        self.contexts.append(context)
+        outcome = loop.create_future()
+        self._waiting[context] = run, outcome
+        return outcome
+
+    def _start(self) -> None:
+        services, handler, task = self._services, self._config.handler, self.contexts[0].task
+        self.call = self._interruptible.run
+        if self._config.timeout_s is not None and (deadlines := services.deadlines):
+            claims = task.claims if len(self.contexts) == 1 else _NO_CLAIM
+            limit = Limit(task.id, claims, self._config.timeout_s)
+            self.call = partial(deadlines.call_in_thread, limit, self.call)
+            if handler.is_async:
+                watched = partial(deadlines.call_async, limit, handler.function)
+                handler = replace(handler, function=watched)
+        name, variables = f"{task.queue} {task.id}", services.contexts.new(task)
+        try:
+            self._work = handler.start(
+                services.threads, task, self, attempt=self._attempt, variables=variables, name=name
+            )
+        except RuntimeError as error:  # the system cannot start a thread
+            self._work = services.threads.loop.create_future()
+            self._work.set_exception(error)
+        self._work.add_done_callback(self._on_done)
+        self._interrupt_if_unwanted()
+
+    def interrupt(self, run: TaskRun, reason: BaseException) -> None:
+        """Note that a run no longer needs the call."""
+        if run.lease.context in self._waiting:
+            self._interrupted[run.lease.context] = reason
+            self._interrupt_if_unwanted()
+
+    def _interrupt_if_unwanted(self) -> None:
+        is_unwanted = 0 < len(self._interrupted) == len(self._waiting)
+        if self._work is None or self._attempt.is_interrupted or not is_unwanted:
+            return
+        self._attempt.is_interrupted = True
+        reason = next(reversed(self._interrupted.values()))
+        if self._config.handler.is_async:
+            self._work.cancel(reason)
+        else:
+            self._interruptible.interrupt(reason)
+        for run, _ in self._waiting.values():
+            run.watch_interrupted()
+
+    def _end_early(self, context: Context) -> None:
+        if context in self._waiting:
+            self._end(context, self.left[context])
+            self._interrupt_if_unwanted()
+
+    def _on_done(self, work: "asyncio.Future[Any]") -> None:
+        for context in self.left.keys() & self._waiting.keys():
+            self._end(context, self.left[context])
+        self._called = list(self._waiting)
+        error = asyncio.CancelledError() if work.cancelled() else work.exception()
+        self._has_raised = error is not None
+        if error is None and self._called and not self._attempt.is_interrupted:
+            self._config.calls.add_success(any(it.task.max_batch for it in self._called))
+        outcomes = work.result() if error is None else [error] * len(self._called)
+        for context, outcome in zip(self._called, outcomes, strict=True):
+            self._end(context, outcome)
+        self._work = None  # it would keep an exception, and so the handler's variables, in a cycle
+
+    def _end(self, context: Context, outcome: object) -> None:
+        _, future = self._waiting.pop(context)
+        self._interrupted.pop(context, None)
+        if future.done():  # the run was abandoned
+            return
+        if isinstance(outcome, asyncio.CancelledError):
+            future.cancel()
+        elif isinstance(outcome, StopIteration):  # which a future cannot hold
+            future.set_exception(RuntimeError(f"the handler returned {outcome!r}"))
+        elif isinstance(outcome, BaseException):
+            future.set_exception(outcome)
+        else:
+            future.set_result(outcome)
+
+    # --- retries ----------------------------------------------------------------------------------
+
+    def adjusted(self, run: TaskRun, completion: Completion, has_timed_out: bool) -> Completion:
+        """Return what to commit instead of ``completion``, which the retry policy has chosen as for a single task."""
+        if completion.kind not in ("retried", "moved"):
+            return completion
+        context, attempts = run.lease.context, self._config.policy.attempts
+        is_final = completion.kind == "moved"
+        max_batch = 0
+        if (self._has_raised or has_timed_out) and context not in self.left:
+            max_batch = self._max_batch_after_failure(context)
+            if is_final and len(self.contexts) - len(self.left) > 1:
+                is_final, max_batch = False, 1
+        if is_final:
+            return completion
+        attempt = next_attempt(context.task)
+        if 0 < attempts <= attempt + 1:
+            attempt, max_batch = max(attempts - 1, context.task.attempt), 1
+        change = self._retry(context.task, completion)
+        changes = [replace(change, attempt=attempt, max_batch=max_batch)]
+        return replace(completion, kind="retried", modification=Modification(changes=changes))
+
+    def _max_batch_after_failure(self, context: Context) -> int:
+        if self._is_outage is None:
+            self._is_outage = self._config.calls.add_failure()
+        size = len(self._called)
+        if self._is_outage:
+            now_ms = self._services.client.clock.time_ms()
+            return int(
+                size > 1 and context is self._called[0] and self._config.calls.add_probe(now_ms)
+            )
+        return (size + 1) // 2
+
+    def _retry(self, task: Task, completion: Completion) -> Change:
+        """Return the change of a failed task as a retry, whether or not the policy has moved the task."""
+        (change,) = completion.modification.changes
+        error = completion.error
+        if isinstance(error, RetryError) and error.delay_ms is not None:
+            delay_ms = error.delay_ms
+        else:
+            delay_ms = round(self._config.policy.backoff.longest_s(task.attempt) * 1_000)
+            due_ms = self._services.client.clock.time_ms() + delay_ms
+            delay_ms -= due_ms % max(1, delay_ms // _STEPS_PER_BACKOFF)
+        return replace(change, queue=None, delay_ms=delay_ms, result=UNSET, reason_code="")
