@@ -9,7 +9,8 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 PING_EVERY_S: Final = 0.01
@@ -62,9 +63,7 @@ class Probe:
 
     def _run(self, work: Callable[[Stream], None], every_s: float, into: list[Ping]) -> None:
         try:
-            with socket.create_connection(self._address, timeout=TIMEOUT_S) as connection:
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                stream = connection.makefile("rwb")
+            with connected(self._address) as stream:
                 while not self._over.wait(every_s):
                     began_s = time.monotonic()
                     work(stream)
@@ -79,14 +78,23 @@ class Probe:
             raise ConnectionError("no pong")
 
     def _cycle(self, stream: Stream) -> None:
-        _call(stream, "modify", {"inserts": [{"queue": QUEUE, "value": "x" * 64}]})
-        tasks = _call(stream, "claim", {"queues": [QUEUE], "claimant": "probe"})["tasks"]
+        call(stream, "modify", {"inserts": [{"queue": QUEUE, "value": "x" * 64}]})
+        tasks = call(stream, "claim", {"queues": [QUEUE], "claimant": "probe"})["tasks"]
         targets = [{"id": task["id"], "version": task["version"]} for task in tasks]
         if targets:
-            _call(stream, "modify", {"claimant": "probe", "deletes": targets})
+            call(stream, "modify", {"claimant": "probe", "deletes": targets})
 
 
-def _call(stream: Stream, verb: str, document: dict[str, Any]) -> dict[str, Any]:
+@contextmanager
+def connected(address: tuple[str, int]) -> Iterator[Stream]:
+    """Connect to a node's listener for the text protocol."""
+    with socket.create_connection(address, timeout=TIMEOUT_S) as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        yield connection.makefile("rwb")
+
+
+def call(stream: Stream, verb: str, document: dict[str, Any]) -> dict[str, Any]:
+    """Send a request, and return its response. Raises ``ConnectionError`` for an error."""
     body = json.dumps(document).encode()
     stream.write(b"1 call %b %d %b\n" % (verb.encode(), len(body), body))
     stream.flush()
