@@ -1,4 +1,4 @@
-"""Keep the machines of long workflows after their release, so that the next claim here replays only newer entries.
+"""Keep the machines of long workflows, and of those with updates, so that the next claim here replays only newer entries.
 
 Otherwise a ``flow.map`` would replay all earlier children whenever some have ended (``scripts/bench map``).
 
@@ -36,7 +36,9 @@ class ReplayCache:
 
     def put(self, id_: str, machine: WorkflowMachine, bookmark: Bookmark) -> bool:
         """Keep a machine, and close it later. Return False if it is not worth keeping."""
-        if machine.event_count < MIN_EVENTS or machine.is_deadlocked():
+        # A caller waits for each update, and the next one usually follows soon.
+        is_worth_keeping = machine.event_count >= MIN_EVENTS or machine.replies.updates
+        if not is_worth_keeping or machine.is_deadlocked():
             return False
         self._evict(id_)
         expiry = asyncio.get_running_loop().call_later(KEEP_S, self._evict, id_)

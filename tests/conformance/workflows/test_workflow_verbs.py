@@ -20,6 +20,7 @@ from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.diagnostics import workflow_problems
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.workflows import signals
 
 pytestmark = pytest.mark.asyncio
 
@@ -135,6 +136,34 @@ async def test_update_with_start_needs_insert_and_repeats_its_answers(site):
             (0, "rejected"),
         ]:
             assert (await update("a", "signal", value)).state == state
+
+
+async def test_update_makes_node_and_worker_read_only_new_entries(service):
+    app, bump, replays = raftq.App("/mail"), raftq.Signal("bump", int, reply=int), []
+
+    @app.workflow
+    async def order(flow: raftq.AsyncFlow, total: int) -> None:
+        replays.append(total)
+        while True:
+            request = await flow.receive(bump)
+            total += request.value
+            request.reply(total)
+
+    async def update(signal_id: str) -> tuple[int, int]:
+        with mock.patch.object(signals, "decode_entry", wraps=signals.decode_entry) as decode:
+            sent = {"name": "bump", "value": 1, "signal_id": signal_id, "wait_ms": 60_000}
+            reply = await ask(service, "signal_workflow", id="w", **sent)
+        return reply.reply, decode.call_count
+
+    async with client_of(service) as client, serving(app.worker(client=client)):
+        await client.put_many([raftq.Insert(ORDER, {"total": 0}, id="w", kind="workflow")])
+        totals, decoded = zip(*[await update(f"a{n}") for n in range(8)], strict=True)
+        assert (totals, max(decoded[1:])) == (tuple(range(1, 9)), min(decoded[1:]))
+        assert len(replays) <= 2  # the first claim can come before the first update
+        assert (await update("a2"))[0] == 3  # a retry
+        await client.delete((await client.task("w")).delete(force=True))
+        await client.put_many([raftq.Insert(ORDER, {"total": 100}, id="w", kind="workflow")])
+        assert (await update("b"))[0] == 101
 
 
 async def test_senders_to_one_workflow_share_their_reads_and_outlast_each_other(service):

@@ -16,6 +16,17 @@ def states_of(log: signals.SignalLog) -> list[str]:
     return [signal.state for signal in log.signals]
 
 
+def test_signal_log_follows_new_signals_unless_it_has_passed_them():
+    log = signals.SignalLog([JournalEntry(1, [Seen(["x"]), paid("a"), paid("b")])], [paid("a")])
+    assert not log.follow([paid("b")])
+    assert log.follow([paid("a"), paid("c")])
+    log.add_entry(JournalEntry(2, [paid("c")], read={"3 paid": True}))
+    assert [it.state for it in log.by_identity.values()] == ["unread", "consumed"]
+    assert log.follow([])
+    assert (log.by_identity, log.by_number, log.digests, log.count) == ({}, {}, {}, 5)
+    assert not log.follow([paid("a")])
+
+
 def test_signal_log_follows_the_metadata_of_the_entries():
     read = {"1 paid": False, "2 paid": True, "3 paid": True, "4 paid": True, "9 paid": False}
     log = signals.SignalLog(

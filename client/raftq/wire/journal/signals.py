@@ -114,13 +114,12 @@ def received(event: Signal, at: int) -> ReceivedSignal:
 class SignalLog:
     """The signals of one journal, oldest first, without duplicates. Give it the entries in order.
 
-    With ``only``, it keeps nothing but the signals with the identities of those, without values, so its size
-    does not grow with the journal.
+    With ``only``, it keeps the signals with the identities of those, without values. Of the others it keeps just a hash,
+    so that it can be told to :meth:`follow` new signals later.
     """
 
     def __init__(self, entries: Iterable[JournalEntry] = (), only: Iterable[Signal] = ()) -> None:
         self._only = {signal.identity(): signal for signal in only}
-        self._names = {signal.name for signal in self._only.values()}
         self.signals: list[ReceivedSignal] = []
         self.events: list[Signal] = []
         """The event of each of ``signals``."""
@@ -137,8 +136,33 @@ class SignalLog:
         self._earlier: set[str] = set()  # the identities from before the last restart
         self._updates: set[str] = set()  # by number
         self._counts = Counter[str]()
+        self._hashes: set[int] = set()  # with ``only``, of all identities
         for entry in entries:
             self.add_entry(entry)
+
+    @property
+    def count(self) -> int:
+        """With ``only``, the number of hashes and names that it keeps."""
+        return len(self._hashes) + len(self._counts)
+
+    def follow(self, only: Iterable[Signal]) -> bool:
+        """Replace ``only``, and empty ``signals``. Return False instead if the earlier entries would be needed again."""
+        wanted = {signal.identity(): signal for signal in only}
+        if any(hash(identity) in self._hashes for identity in wanted.keys() - self._only.keys()):
+            return False
+        self._only = wanted
+        self.by_identity = {it: signal for it, signal in self.by_identity.items() if it in wanted}
+        self.digests = {it: digest for it, digest in self.digests.items() if it in wanted}
+        kept = {(it.name, it.id, it.sender) for it in self.by_identity.values()}
+        self.reply_metas = {key: meta for key, meta in self.reply_metas.items() if key in kept}
+        self.by_number = {
+            number: it
+            for number, it in self.by_number.items()
+            if (it.name, it.id, it.sender) in kept
+        }
+        self._updates &= self.by_number.keys()
+        self.signals, self.events = [], []
+        return True
 
     def add_entry(self, entry: JournalEntry) -> None:
         """Add the signals of an entry, and apply its metadata."""
@@ -169,7 +193,9 @@ class SignalLog:
 
     def _add_seen(self, seen: Seen) -> None:
         self.carried_ids += len(seen.ids)
-        if not self._only:
+        if self._only:
+            self._hashes.update(map(hash, seen.ids))
+        else:
             self._earlier.update(seen.ids)
         dropped = set(seen.dropped)
         for at, identity in enumerate(seen.ids):
@@ -194,11 +220,11 @@ class SignalLog:
     def add_signal(self, event: Signal, at: int) -> bool:
         """Add an unread signal and return True, unless it is a duplicate."""
         identity, only = event.identity(), self._only
-        is_duplicate = identity in self.by_identity or identity in self._earlier
-        if is_duplicate or (only and event.name not in self._names):
+        if identity in self.by_identity or identity in self._earlier:
             return False
         self._counts[event.name] += 1
         if only:
+            self._hashes.add(hash(identity))
             if identity not in only:
                 return False
             # A ``Raw`` would keep the text of its whole entry.

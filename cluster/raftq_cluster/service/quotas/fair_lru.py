@@ -4,6 +4,7 @@ from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
 
 
 class FairLru(Generic[K]):
@@ -39,3 +40,20 @@ class FairLru(Generic[K]):
         if not keys:
             del self._keys[owner], self._weights[owner]
         return key
+
+
+class FairCache(Generic[K, V]):
+    """Keeps values for as long as a :class:`FairLru` keeps their keys."""
+
+    def __init__(self, max_weight: int) -> None:
+        self._lru = FairLru[K](max_weight)
+        self._values: dict[K, V] = {}
+
+    def put(self, owner: str, key: K, value: V, weight: int) -> None:
+        self._values[key] = value
+        for evicted in self._lru.use(owner, key, weight):
+            self._values.pop(evicted, None)
+
+    def take(self, key: K) -> V | None:
+        """Remove and return a value. Its weight counts until the key is put again or evicted."""
+        return self._values.pop(key, None)

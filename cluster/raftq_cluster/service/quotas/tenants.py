@@ -15,6 +15,7 @@ from raftq_cluster.core.operations import UNLIMITED
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.net.anonymous_budget import AnonymousBudget
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas.fair_lru import FairCache
 from raftq_cluster.service.quotas.slow_requests import FairScheduler, ThreadScheduler
 from raftq_cluster.service.refusals import refusal_of
 
@@ -26,6 +27,7 @@ HALF: Final = (1, 2)  # 1/2: for resources that normal clients use little of
 MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20
 # Slow queries that one tenant can run at the same time. Each can block the event loop for some milliseconds.
 MAX_SLOW_READS: Final = 4
+MAX_READ_JOURNAL_BYTES: Final = 16 * 2**20  # the memory of ``Quotas.read_journals``
 
 
 class Quota:
@@ -195,6 +197,8 @@ class Quotas:
         """For each tenant, the lock of the request that has a long journal in memory."""
         self.journal_watches: dict[tuple[str, str, str], Any] = {}
         """By tenant, function and task id, the reader that the senders to a workflow share (``workflows/signals``)."""
+        self.read_journals = FairCache[tuple[str, str, str], Any](MAX_READ_JOURNAL_BYTES)
+        """By the same keys, how far such readers had got when their last senders left."""
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()

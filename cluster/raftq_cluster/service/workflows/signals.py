@@ -5,7 +5,8 @@ so a token that may only send this signal can wait too. It learns only the answe
 ``raftq.wire.journal.signals`` decides what the journal says.
 
 A tenant's senders to one workflow share one reader. Otherwise each reply would make all the others read it, and a
-thousand senders would overload the node (``scripts/e2e updates``).
+thousand senders would overload the node (``scripts/e2e updates``). The next reader continues where this one has
+stopped, so an update costs the same however long the journal is (``scripts/bench updates``).
 """
 
 import asyncio
@@ -22,12 +23,13 @@ from raftq.wire.journal.entries import MAX_CARRIED_IDS, Signal, decode_entry, re
 from raftq.wire.journal.forks import MAX_PREDECESSORS
 from raftq.wire.journal.signals import SignalLog, received, settle
 from raftq.wire.names import work_queue_of
-from raftq.wire.task_logs import LogPage, LogsReply, LogsRequest
+from raftq.wire.task_logs import LogPage, LogRecord, LogsReply, LogsRequest
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.request_header import UNLIMITED
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.responses import checked
+from raftq_cluster.service.quotas.tenants import Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows.actions import (
     MAX_READ_BYTES,
@@ -41,6 +43,8 @@ from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, succ
 
 _MIN_WAIT_S: Final = 0.01  # a shorter wait only looks at the journal once
 _POLL_MS: Final = 20_000
+_READING_BYTES: Final = 4_000  # the memory of a ``_Reading``, and of each signal that it has seen
+_SIGNAL_BYTES: Final = 100
 _DELETED: Final = "the workflow was deleted"
 _UNREADABLE: Final = "the workflow's journal cannot be read"
 _FORGOTTEN: Final = "the workflow has restarted, and no longer remembers the signal"
@@ -164,7 +168,9 @@ async def _wait(
     key = client.tenant, work_queue_of(queue), id_
     if (refused := quotas.watches.acquire(client.tenant)) is not None:
         raise refusal_of(refused)
-    watch: _Watch = quotas.journal_watches.get(key) or _Watch(store, queue, id_)
+    watch: _Watch = quotas.journal_watches.get(key) or _Watch(
+        store, queue, id_, quotas.read_journals.take(key)
+    )
     quotas.journal_watches[key], watch.senders[sender] = watch, None
     watch.has_new_senders.set()
     try:
@@ -176,22 +182,42 @@ async def _wait(
         del watch.senders[sender]
         if not watch.senders:
             quotas.journal_watches.pop(key).reader.cancel()
+            _remember(quotas, key, watch.reading)
     if isinstance(sender.outcome, Exception):
         raise sender.outcome
     return watch.store.index, sender.outcome
 
 
-class _Watch:
-    """Follows one journal. It keeps only the signals of its senders, so for new ones it reads from the start again."""
+class _Reading(NamedTuple):
+    """What has been read of a journal."""
 
-    def __init__(self, store: Store, queue: str, id_: str) -> None:
+    log: SignalLog
+    start: int  # of the journal, which changes when the workflow restarts
+    position: int = 0
+    size_bytes: int = 0
+    last_hash: int = 0  # of the entry before ``position``
+
+
+def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | None) -> None:
+    """Keep a reading for the next sender, without the replies that it has."""
+    if reading is not None and reading.last_hash:
+        reading.log.follow([])
+        size_bytes = _READING_BYTES + _SIGNAL_BYTES * reading.log.count
+        quotas.read_journals.put(key[0], key, reading, size_bytes)
+
+
+class _Watch:
+    """Follows one journal. It reads from the start only for a signal that may be there already, such as a retry."""
+
+    def __init__(self, store: Store, queue: str, id_: str, reading: _Reading | None) -> None:
         self.store, self._queue, self._id = store, queue, id_
         self.senders: dict[_Sender, None] = {}
         self.has_new_senders = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self.reader = self._loop.create_task(self._run())
-        self._log = SignalLog()
-        self._start = self._position = self._size_bytes = 0  # of the journal in ``_log``
+        self.reading = reading
+        """None while entries are being added to its log, because that can fail or be cancelled halfway."""
+        self._is_inherited = reading is not None
 
     async def _ask(self, verb: str, document: Document) -> Any:
         """Read the workflow that has got the signals, and not another shard's task with its id."""
@@ -205,7 +231,9 @@ class _Watch:
     async def _run(self) -> None:
         while await self.has_new_senders.wait():
             self.has_new_senders.clear()
-            senders, self._start, self._position = list(self.senders), -1, 0
+            senders = list(self.senders)
+            if self.reading and not self.reading.log.follow([it.event for it in senders]):
+                self.reading = None
             try:
                 await self._follow(senders)
             except Exception as error:  # noqa: BLE001 - the senders raise it
@@ -220,18 +248,18 @@ class _Watch:
         while True:
             # The task comes first: if it has ended, the journal that is read afterwards is complete.
             task = await self._ask("task", TaskRequest(id=self._id))
-            inbox = await self._read_to_end(senders)
+            reading, inbox = await self._read_to_end(senders)
             can_requeue = task.state == "failed" and not requeue_refusal(task)
             for sender in senders:
-                sender.tell(sender.delivery_in(task, self._log, inbox, can_requeue=can_requeue))
+                sender.tell(sender.delivery_in(task, reading.log, inbox, can_requeue=can_requeue))
             senders = [it for it in senders if it in self.senders and not it.settled.done()]
             if senders:
-                await self._until_change(senders[-1])
+                await self._until_change(reading.position, senders[-1])
             if not senders or self.has_new_senders.is_set():
                 return
 
-    async def _until_change(self, newest: _Sender) -> None:
-        request = LogsRequest(id=self._id, journal=self._position, wait_ms=_POLL_MS)
+    async def _until_change(self, position: int, newest: _Sender) -> None:
+        request = LogsRequest(id=self._id, journal=position, wait_ms=_POLL_MS)
         poll = self._loop.create_task(self._ask("logs", request))
         waits = [poll, self._loop.create_task(self.has_new_senders.wait())]
         try:
@@ -245,24 +273,40 @@ class _Watch:
         elif error is not None:
             raise error
 
-    async def _read_to_end(self, senders: list[_Sender]) -> LogPage:
-        """Read the new entries, and return the bounds of the inbox."""
+    async def _read_to_end(self, senders: list[_Sender]) -> tuple[_Reading, LogPage]:
+        """Read the new entries. Return what is known then, and the bounds of the inbox."""
         while True:
-            logs: LogsReply = await self._ask(
-                "logs", LogsRequest(id=self._id, journal=self._position)
+            reading = self.reading
+            # An import or a reuse of the id may have replaced the journal since the last watch.
+            overlap = int(self._is_inherited and reading is not None)
+            position = reading.position - overlap if reading else 0
+            logs: LogsReply = await self._ask("logs", LogsRequest(id=self._id, journal=position))
+            page, self.reading, self._is_inherited = logs.journal, None, False
+            if reading and overlap and _hash_of(page.records[:1]) != reading.last_hash:
+                continue
+            if reading is None or page.start != reading.start:  # the latter after a restart
+                if page.position != page.start:
+                    continue
+                reading = _Reading(SignalLog(only=[it.event for it in senders]), page.start)
+                overlap = 0
+            new = replace(page, records=page.records[overlap:])
+            size_bytes = size_of(new)
+            await compute(self.store.client, size_bytes, partial(_add, reading.log, new))
+            reading = self.reading = reading._replace(
+                position=page.position + len(page.records),
+                size_bytes=reading.size_bytes + size_bytes,
+                last_hash=_hash_of(page.records[-1:]) or reading.last_hash,
             )
-            page = logs.journal
-            if page.start != self._start:  # this is the first page, or it has restarted
-                self._log = SignalLog(only=[it.event for it in senders])
-                self._start, self._size_bytes = page.start, 0
-            self._size_bytes += (size_bytes := size_of(page))
-            await compute(self.store.client, size_bytes, partial(self._add, page))
-            self._position = page.position + len(page.records)
-            if self._position >= page.end:
-                return logs.inbox
-            if self._size_bytes > MAX_READ_BYTES:
+            if reading.position >= page.end:
+                return reading, logs.inbox
+            if reading.size_bytes > MAX_READ_BYTES:
                 raise OverflowError
 
-    def _add(self, page: LogPage) -> None:
-        for record in page.records:
-            self._log.add_entry(decode_entry(record.value or b""))
+
+def _add(log: SignalLog, page: LogPage) -> None:
+    for record in page.records:
+        log.add_entry(decode_entry(record.value or b""))
+
+
+def _hash_of(records: list[LogRecord]) -> int:
+    return sum(hash(bytes(record.value or b"")) for record in records)
