@@ -71,6 +71,7 @@ CACHES: Final = {
     "core.tables.task_fields.MAX_SHARED",
     "dialects.attempts.MAX_SPENT_OWNERS",
     "dialects.sqs.definitions.MAX_CACHED",
+    "service.quotas.tenants.MAX_READ_JOURNAL_BYTES",
     "shards.owners.MAX_NAMES",
     "shards.task_locator.MAX_SEEN",
 }
@@ -88,6 +89,7 @@ _NOT_SHARED: Final = """
     backends.postgres.snapshots MAX_PART_BYTES
     backends.postgres.values MAX_BYTES MAX_VALUES
     backends.values.source MAX_DAMAGED
+    core.large_table MAX_DICT_ITEMS
     backends.state_import MAX_IN_FLIGHT
     core.field_types MAX_NUMBER
     core.handlers.group_stats MAX_SCANNED

@@ -139,7 +139,7 @@ class SchedulingModel:
         """Return the tasks of which the next claim must get one. Without ``is_sorted``, ignore the order."""
         tasks = [task for task in self._machine.tasks.values() if task.queue is queue]
         lanes = defaultdict[Lane, list[Task]](list)
-        for task in tasks:
+        for task in self._unblocked_by_expiry(queue, tasks):
             lane = _lane_of(task)
             if task.pos >= 0 and self._queue_allows(lane, tasks) and self._is_open(lane, tasks):
                 lanes[lane].append(task)
@@ -175,10 +175,20 @@ class SchedulingModel:
                 lanes[_lane_of(task)].append(task)
         return lanes
 
+    def _unblocked_by_expiry(self, queue: Queue, tasks: list[Task]) -> list[Task]:
+        """While tasks are overdue, only the last ready one can be claimed, and only if nothing orders the tasks."""
+        now_ms = self._machine.now_ms
+        if not queue.has_overdue_task(now_ms):
+            return tasks
+        if queue.order != "random" or queue.groups is not None or queue.by_age is not None:
+            return []
+        overdue = queue.deadlines.due(now_ms, len(tasks)) if queue.deadlines is not None else []
+        return [it for it in tasks if it.pos == len(queue.ready) - 1 and it.id not in overdue]
+
     def _queue_allows(self, lane: Lane, tasks: list[Task]) -> bool:
         queue, now_ms = self._machine.queues[lane.queue], self._machine.now_ms
         settings = queue.effective
-        if settings.paused or self._is_paused(lane.queue, None) or queue.has_overdue_task(now_ms):
+        if settings.paused or self._is_paused(lane.queue, None):
             return False
         is_full = settings.max_running and count_running(tasks) >= settings.max_running
         return lane.is_started or (not is_full and queue.tokens(now_ms) > 0)

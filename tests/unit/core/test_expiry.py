@@ -128,6 +128,7 @@ def test_modify_of_last_overdue_task_wakes_waiting_claims(
     table: TaskTable, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 1)
+    table.configure("/a", order="fifo")
     last = [table.insert("/a", str(number), optional=SOON) for number in range(3)][-1]
     table.insert("/a", "fresh")
     table.pass_ms(1_000)
@@ -166,12 +167,28 @@ def test_collect_of_last_overdue_task_wakes_waiting_claims(
     assert table.ready == {queue: 1}
 
 
+def test_claim_in_random_order_takes_new_tasks_while_others_expire(
+    table: TaskTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 3)
+    table.do(modify(inserts=[op.Insert("/a", str(number), optional=SOON) for number in range(50)]))
+    table.pass_ms(1_000)
+    assert table.claim("/a") == ()
+    table.insert("/a", "plain")
+    table.insert("/a", "expiring", optional=SOON)
+    table.pass_ms(0)
+    assert table.ready == {"/a": 1}
+    assert {row.id for row in table.claim("/a", limit=9)} == {"plain", "expiring"}
+    assert table.machine.is_behind()
+
+
 def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> None:
     table = TaskTable()
     table.do(
         modify(inserts=[op.Insert("/a", str(number), optional=SOON) for number in range(1_300)])
     )
     table.insert("/a", "fresh")
+    table.configure("/a", order="fifo")
     table.now_ms += 1_000
     assert table.claim("/a", limit=1_000) == ()
     assert table.claim("/a") == ()

@@ -193,6 +193,10 @@ class GroupedReady(Generic[T]):
     def _with_twin(self, name: str) -> list[Group[T]]:
         return [it for it in (self._groups.get(name), self._twins.get(name)) if it is not None]
 
+    def views(self, name: str) -> list[Iterable[T | None]]:
+        """Return views of the ready tasks of a group, started workflows included."""
+        return [group.ready.marked_view() for group in self._with_twin(name)]
+
     def ready_in(self, name: str) -> int:
         """Return how many tasks of a group are ready, started workflows included."""
         return sum([len(group.ready) for group in self._with_twin(name)])

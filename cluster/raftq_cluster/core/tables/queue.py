@@ -419,7 +419,11 @@ class Queue(Owner):
         """
         groups = self.groups
         if groups is None:
-            task = self.ready.take(prng)
+            if self.can_expire and self.has_overdue_task(now_ms):
+                task = self._last_ready(1)[0]  # see ``claimable_count``
+                self.ready.remove(task)
+            else:
+                task = self.ready.take(prng)
         else:
             group = groups.next_group(may_start=self._may_start(now_ms)) if batch is None else batch
             task = groups.take_of(group, prng)
@@ -622,14 +626,36 @@ class Queue(Owner):
         deadline_ms = self._next_deadline_ms() if self.can_expire else None
         return deadline_ms is not None and deadline_ms <= now_ms
 
+    def _last_ready(self, count: int) -> list[Task]:
+        """Return the end of the ready list, the last task first, if a claim may take any task. Otherwise return none."""
+        ready = self.ready
+        if self.order != RANDOM or self.by_age is not None or not isinstance(ready, ReadyTasks):
+            return []
+        return ready.last(count)
+
+    def overdue_tasks_at_end(self, now_ms: int, limit: int) -> list[Task]:
+        """Return up to ``limit`` overdue tasks from the end of the ready list, the last first.
+
+        If they are removed in this order, the tasks that are not overdue stay at the end, where claims find them.
+        """
+        return [it for it in self._last_ready(2 * limit) if self._is_overdue(it, now_ms)][:limit]
+
+    def _is_overdue(self, task: Task, now_ms: int) -> bool:
+        return self.deadlines is not None and self.deadlines.has_passed(task.id, now_ms)
+
     def claimable_count(self, now_ms: int) -> int:
         """Return how many tasks can be claimed now. Every claim calls this method first.
 
-        While the queue has an overdue task that ``handlers/expiry`` has not removed yet, none can be claimed.
+        While the queue has overdue tasks that ``handlers/expiry`` has not removed yet, only its last ready task can be
+        claimed: unless that is overdue too, or an order or the turns of groups might select another.
         """
-        if self.paused or self.is_snoozed or (self.can_expire and self.has_overdue_task(now_ms)):
+        if self.paused or self.is_snoozed:
             return 0
-        free = len(self.ready) if self.groups is None else self.groups.claimable_total
+        if self.can_expire and self.has_overdue_task(now_ms):
+            last = self._last_ready(1)
+            free = 1 if last and not self._is_overdue(last[0], now_ms) else 0
+        else:
+            free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return min(free, self.woken() + self.allowed_starts(now_ms)) if self.is_limited else free
 
     def eligible_count(self) -> int:

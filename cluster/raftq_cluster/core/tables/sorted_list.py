@@ -169,6 +169,10 @@ class Deadlines:
         """Return whether the earliest time has come."""
         return bool(self._times) and self._order.first()[0] <= now_ms
 
+    def has_passed(self, name: str, now_ms: int) -> bool:
+        """Return whether a name is there, and its time has come."""
+        return name in self._times and self._times[name][0] <= now_ms
+
     def first(self) -> str:
         """Return the name with the earliest time. There must be one."""
         return self._order.first()[1]

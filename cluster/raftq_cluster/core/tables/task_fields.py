@@ -84,6 +84,17 @@ def shared_of(row: TaskRow) -> SharedFields:
     return shared
 
 
+def with_optional(old: SharedFields, optional: OptionalTuple) -> SharedFields:
+    """Return shared fields like ``old``, but with other optional fields."""
+    kind, encoding = old.kind, old.encoding
+    if not (old.origin or old.after):
+        return shared_with(kind, encoding, old.attempt, old.priority, old.group, optional, old.err)
+    shared = _new_shared_fields(kind, encoding, old.attempt, old.priority, old.group, optional)
+    shared.err, shared.origin = old.err, old.origin
+    shared.after = dict(old.after) if old.after else None
+    return shared
+
+
 def shared_with(
     kind: int,
     encoding: int,

@@ -7,7 +7,7 @@ one is the *latest* use; the others have the field ``replaced``. ``handlers/task
 from operator import attrgetter
 from typing import Any
 
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, key_of
 from raftq_cluster.core.tables.queue import Task
 
 
@@ -49,9 +49,9 @@ class TaskKeys:
 
     def add(self, task: Task) -> None:
         """Index a task by its current fields and queue. A task without a key is ignored."""
-        fields = OptionalFields(*task.shared.optional)
-        if not fields.key:
+        if not key_of(task.shared.optional):
             return
+        fields = OptionalFields(*task.shared.optional)
         scoped = (fields.key_queue, fields.key)
         if not fields.replaced:
             self.latest_by_key[scoped] = task
@@ -60,6 +60,8 @@ class TaskKeys:
 
     def remove(self, task: Task) -> None:
         """Undo ``add``."""
+        if not key_of(task.shared.optional):
+            return
         fields = OptionalFields(*task.shared.optional)
         scoped = (fields.key_queue, fields.key)
         if self.latest_by_key.get(scoped) is task:

@@ -93,6 +93,10 @@ class ReadyTasks(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(self._items)
 
+    def last(self, count: int) -> list[T]:
+        """Return the members with the ``count`` highest positions, the highest first."""
+        return self._items[: -count - 1 : -1]
+
     def marked_view(self) -> Iterable[T | None]:
         """Return a view of the current members by position, with None before and after the unsorted tasks, if any.
 
@@ -208,9 +212,10 @@ class WaitingTasks(Generic[T]):
     The task at index n of the list has the ``pos`` ``WAITING - n``.
     """
 
-    __slots__ = ("_items", "_views")
+    __slots__ = ("_items", "_views", "watchers")
 
     def __init__(self) -> None:
+        self.watchers: tuple[list[T], ...] = ()  # lists that get each added task, for a listing
         self._items: list[T] = []
         self._views: tuple[ref[ListView[T]], ...] = ()  # views that snapshots are reading
 
@@ -223,6 +228,9 @@ class WaitingTasks(Generic[T]):
     def add(self, task: T) -> None:
         task.pos = WAITING - len(self._items)
         self._items.append(task)
+        if self.watchers:
+            for added in self.watchers:
+                added.append(task)
 
     def remove(self, pos: int) -> None:
         """Remove the task that was stored with this ``pos``. The task itself may have its next ``pos`` already."""

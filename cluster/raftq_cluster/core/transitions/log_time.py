@@ -3,6 +3,7 @@
 from typing import Final
 
 from raftq_cluster.core.events import ARRIVED, EXPIRED
+from raftq_cluster.core.large_table import fitting_table
 from raftq_cluster.core.state import MachineError, State
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.transitions import job_history, owned_logs
@@ -18,6 +19,7 @@ def begin_entry(state: State, index: int, now_ms: int, seed: int) -> None:
     if index <= state.index:
         raise MachineError(f"entry {index} came after entry {state.index}")
     state.index = index
+    state.tasks = fitting_table(state.tasks)
     state.prng.state = seed
     state.sorts_left = MAX_SORTED
     state.refused_groups.clear()

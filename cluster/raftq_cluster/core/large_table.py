@@ -1,0 +1,62 @@
+"""Hold millions of tasks by id without the stall of a large dict's resize.
+
+A dict that is full copies all its items at once. With 5.6 million, that takes 0.5 to 1 s, which causes an election
+(``scripts/bench resize``). A plain dict is faster than any class, so the state uses one up to ``MAX_DICT_ITEMS``, and
+only then switches to a ``LargeTable``. The order of its items differs between processes, and nothing may depend on it.
+"""
+
+from collections.abc import Iterator, MutableMapping
+from itertools import chain
+from typing import Any, Final
+
+MAX_DICT_ITEMS: Final = 1_200_000  # a resize of so many takes 0.1 to 0.2 s
+_PARTS: Final = 256
+
+
+class LargeTable(MutableMapping[str, Any]):
+    """A mapping that adopts a dict, and spreads all further keys over small ones. So that dict is never resized again."""
+
+    def __init__(self, adopted: dict[str, Any]) -> None:
+        self._adopted = adopted
+        self._parts: list[dict[str, Any]] = [{} for _ in range(_PARTS)]
+        self._size = len(adopted)
+
+    def _part_of(self, key: Any) -> dict[str, Any]:
+        return self._adopted if key in self._adopted else self._parts[hash(key) % _PARTS]
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[str]:
+        return chain(self._adopted, *self._parts)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._part_of(key)
+
+    def __getitem__(self, key: str) -> Any:
+        return self._part_of(key)[key]
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self._part_of(key).get(key, default)
+
+    def __setitem__(self, key: str, item: Any) -> None:
+        part = self._part_of(key)
+        self._size += key not in part
+        part[key] = item
+
+    def __delitem__(self, key: str) -> None:
+        del self._part_of(key)[key]
+        self._size -= 1
+
+    def popitem(self) -> tuple[str, Any]:
+        """Remove any item. The inherited method would take quadratic time to empty the table."""
+        item = next(filter(None, self._parts), self._adopted).popitem()
+        self._size -= 1
+        return item
+
+
+def fitting_table(table: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    """Return the table, or its items in the other kind of table if it has become very large, or small again."""
+    if isinstance(table, dict):
+        return LargeTable(table) if len(table) > MAX_DICT_ITEMS else table
+    return table if len(table) > MAX_DICT_ITEMS // 1_000 else dict(table)
