@@ -1,13 +1,21 @@
-"""Send a cancellation or a requeue to the node, page by page, and report what has happened to the tasks."""
+"""Send a cancellation, a requeue, a deletion or a move to the node, page by page, and report the results."""
 
 from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from raftq.cli.progress import Progress
 from raftq.cli.reports import report_count
-from raftq.client.async_client import send_action
+from raftq.client.async_client import send_action, send_bulk
 from raftq.client.sync_client import bridge_of
-from raftq.wire.jobs import MAX_IDS, ActionResult, CancelRequest, RequeueRequest
+from raftq.wire.jobs import (
+    CHANGED,
+    MAX_IDS,
+    ActionReply,
+    CancelRequest,
+    DeleteTasksRequest,
+    RequeueRequest,
+)
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
@@ -34,34 +42,40 @@ class Tally:
         """Send the request and report its results, also those from before an error or an interruption."""
         action = "cancelled" if isinstance(request, CancelRequest) else "requeued"
         try:
-            self.send(client, request)
+            self.send(invocation, client, request)
         except BaseException:
             if self.outcomes:
                 self._report(invocation, action)
             raise
         self._report(invocation, action)
 
-    def send(self, client: "Client", request: CancelRequest | RequeueRequest) -> None:
+    def send(
+        self, invocation: "Invocation", client: "Client", request: CancelRequest | RequeueRequest
+    ) -> None:
         """Send the request, in as many parts as it needs, and count the results."""
-        ids, cursor = request.ids, ""
-        while True:
-            request.ids, ids, request.cursor = ids[:MAX_IDS], ids[MAX_IDS:], cursor
-            reply = bridge_of(client).call(partial(send_action, request=request))
-            self.before, cursor = reply.before or 0, reply.next or ""
-            for result in reply.results:
-                self._add(result, is_named=bool(request.ids))
-            if not (ids or cursor):
-                return
+        ids, cursor, progress = request.ids, "", Progress(invocation)
+        request.max_results = MAX_IDS if ids else MAX_DETAILS
+        action = "cancelled" if isinstance(request, CancelRequest) else "requeued"
+        with progress.deferring_interrupt():
+            while True:
+                request.ids, ids, request.cursor = ids[:MAX_IDS], ids[MAX_IDS:], cursor
+                reply = bridge_of(client).call(partial(send_action, request=request))
+                self.before, cursor = reply.before or 0, reply.next or ""
+                self._add(reply, is_named=bool(request.ids))
+                if not (ids or cursor):
+                    return
+                count = sum(self.outcomes[outcome] for outcome in CHANGED)
+                progress.update(_so_far(count, action, is_dry=request.dry_run))
 
-    def _add(self, result: ActionResult, *, is_named: bool) -> None:
-        self.outcomes[result.outcome] += 1
-        self.needs_fork += result.needs_fork
-        if not result.detail or not (is_named or result.outcome == "refused"):
-            return
-        if len(self._details) < MAX_DETAILS:
-            self._details.append(result.detail)
-        else:
-            self._omitted += 1
+    def _add(self, reply: ActionReply, *, is_named: bool) -> None:
+        self.outcomes.update(reply.counts)
+        self.needs_fork += reply.needs_fork
+        details = [
+            it.detail for it in reply.results if it.detail and (is_named or it.outcome == "refused")
+        ]
+        kept = details[: MAX_DETAILS - len(self._details)]
+        self._details += kept
+        self._omitted += (len(details) if is_named else reply.counts.get("refused", 0)) - len(kept)
 
     def _report(self, invocation: "Invocation", action: str) -> None:
         for detail in self._details:
@@ -77,3 +91,37 @@ class Tally:
         if requested:
             subject = "1 workflow" if requested == 1 else f"{requested} workflows"
             invocation.say_done(f"cancellation of {subject}", "requested")
+
+
+def _so_far(count: int, action: str, *, is_dry: bool) -> str:
+    return f"{count:,} tasks {'counted' if is_dry else action} so far"
+
+
+def run_bulk(
+    invocation: "Invocation", client: "Client", request: DeleteTasksRequest, action: str = ""
+) -> int:
+    """Delete or move the tasks of a queue, or count them in a dry run, and return their number.
+
+    With an ``action`` such as "deleted from emails", report the number, also after an error or an interruption.
+    """
+    request.before, request.cursor = request.before or client.time(), ""
+    count, workflows, progress = 0, 0, Progress(invocation)
+    try:
+        with progress.deferring_interrupt():
+            while True:
+                reply = bridge_of(client).call(partial(send_bulk, request=request))
+                count, workflows = count + reply.count, workflows + reply.workflows
+                if not reply.next:
+                    break
+                request.cursor = reply.next
+                progress.update(_so_far(count, action, is_dry=request.dry_run))
+    except BaseException:
+        if action and count:
+            report_count(invocation, count, action)
+        raise
+    if action:
+        report_count(invocation, count, action)
+    if action and workflows:
+        subject = "1 workflow was" if workflows == 1 else f"{workflows} workflows were"
+        invocation.say(f"{subject} skipped: add --force, or use raftq cancel")
+    return count

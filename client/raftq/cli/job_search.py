@@ -5,10 +5,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from raftq.cli.progress import Progress
 from raftq.wire.names import SCHEDULES_SUFFIX
 
 if TYPE_CHECKING:
     from raftq import Client, Task
+    from raftq.cli.invocation import Invocation
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -76,11 +78,13 @@ def functions_under(client: "Client", path: str) -> list[str]:
     return [name for name in names if is_under(name, path) and not name.endswith(SCHEDULES_SUFFIX)]
 
 
-def find_jobs(client: "Client", **selection: Any) -> Iterator["Task"]:
-    """Yield the jobs on all pages of ``client.jobs``."""
-    cursor = ""
+def find_jobs(invocation: "Invocation", client: "Client", **selection: Any) -> Iterator["Task"]:
+    """Yield the jobs on all pages of ``client.jobs``, and show the progress."""
+    cursor, count, progress = "", 0, Progress(invocation)
     while True:
         page = client.jobs(cursor=cursor, **selection)
         yield from page.tasks
         if not (cursor := page.next):
             return
+        count += len(page.tasks)
+        progress.update(f"searching: {count:,} jobs found so far")

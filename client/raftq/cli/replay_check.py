@@ -6,7 +6,6 @@ and tries the new code on each: it decodes a job's arguments, and replays a work
 """
 
 import asyncio
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, cast
@@ -14,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 from raftq import AsyncClient, Client, Task
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under
+from raftq.cli.progress import Progress
 from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.client.async_client import FIRST
 from raftq.client.sync_client import bridge_of
@@ -29,7 +29,6 @@ from raftq.workflows.definition import WorkflowSpec
 from raftq.workflows.journal import read_journal
 
 READS_IN_FLIGHT: Final = 32  # of journals; one at a time, each workflow would cost a round trip
-PROGRESS_S: Final = 2.0
 
 Functions: TypeAlias = Mapping[str, JobFunction[Any, Any]]  # of the new code, by queue
 
@@ -61,18 +60,15 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
 
 
 class _Progress:
-    """Says on stderr how many jobs are checked, every ``PROGRESS_S`` seconds. So a quick check says nothing."""
+    """Says how many jobs are checked."""
 
     def __init__(self, invocation: Invocation, total: int) -> None:
-        self._invocation, self._total = invocation, total
-        self._checked, self._said_s = 0, time.monotonic()
+        self._progress, self._total, self._checked = Progress(invocation), total, 0
 
     def add(self, count: int) -> None:
         self._checked += count
-        if time.monotonic() - self._said_s >= PROGRESS_S:
-            self._said_s = time.monotonic()
-            total = max(self._total, self._checked)  # jobs can arrive meanwhile
-            self._invocation.say(f"checked {self._checked:,} of {total:,} unfinished jobs")
+        total = max(self._total, self._checked)  # jobs can arrive meanwhile
+        self._progress.update(f"checked {self._checked:,} of {total:,} unfinished jobs")
 
 
 def _replay_queue(

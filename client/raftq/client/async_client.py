@@ -5,7 +5,7 @@ reset the error and ``attempt``, and move each task to the queue ``to`` or, if t
 """
 
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, Self, TypeVar, Unpack
 
 from msgspec import UNSET
@@ -22,7 +22,7 @@ from raftq.client.calls import (
     insert_document,
 )
 from raftq.client.history import Moment, moment_ms, search
-from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
+from raftq.errors import InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
 from raftq.model.history import HistoryPage, WorkflowPage
 from raftq.model.streams import StreamEvent, stream_event_of
@@ -1119,6 +1119,7 @@ class AsyncClient:
         group: str = "",
         err: str = "",
         error: str = "",
+        text: str = "",
         limit: int = PAGE_TASKS,
         omit_values: bool = False,
     ) -> TaskPage:
@@ -1126,7 +1127,9 @@ class AsyncClient:
 
         ``path`` selects all queues at or below it, such as those of an app. ``queue`` selects one function, or only its
         dead-letter or done queue. ``err`` selects the jobs whose last error contains this text, and ``error`` those with
-        exactly this error, as :meth:`failures` returns it. A page can be empty without being the last one.
+        exactly this error, as :meth:`failures` returns it. ``text`` selects those that have it in their arguments, as JSON,
+        or in their key, or as their id; it is case-insensitive for ASCII letters. A page can be empty without being the
+        last one.
         """
         request = job_api.JobsRequest(
             path=path,
@@ -1135,6 +1138,7 @@ class AsyncClient:
             group=group,
             err=err,
             error=error,
+            text=text,
             cursor=cursor,
             limit=limit,
             omit_values=omit_values,
@@ -1173,7 +1177,7 @@ class AsyncClient:
         request = job_api.CancelRequest(
             ids=as_list(id), queue=queue, key=key, path=path, state=state, group=group
         )
-        return await self._all_results(request)
+        return (await self._all_pages(request)).results
 
     async def requeue(
         self,
@@ -1205,28 +1209,53 @@ class AsyncClient:
         request = job_api.RequeueRequest(
             ids=ids, queue=queue, group=group, err=err, error=error, to=to or UNSET
         )
-        results = await self._all_results(request)
-        count = sum(result.outcome == "requeued" for result in results)
+        request.max_results = job_api.MAX_IDS if ids else 1
+        total = await self._all_pages(request)
+        results, count = total.results, total.counts.get("requeued", 0)
         problems = [
             it for it in results if it.outcome in ("refused", "not_found") or (ids and it.detail)
         ]
         if not problems or (queue and count):
             return count
-        if queue and not group and all(result.needs_fork for result in problems):
-            raise InvalidRequest(skipped_workflows(len(problems), queue, ErrorFilter(err, error)))
+        if queue and not group and total.needs_fork == total.counts.get("refused"):
+            raise InvalidRequest(
+                skipped_workflows(total.needs_fork, queue, ErrorFilter(err, error))
+            )
         others = f" ({count} of the {len(results)} tasks were requeued)" if count else ""
         error_class = NotFound if problems[0].outcome == "not_found" else InvalidRequest
         raise error_class(problems[0].detail + others)
 
-    async def _all_results(
+    async def _all_pages(
         self, request: job_api.CancelRequest | job_api.RequeueRequest
-    ) -> list[job_api.ActionResult]:
-        results: list[job_api.ActionResult] = []
+    ) -> job_api.ActionReply:
+        total = job_api.ActionReply(results=[])
         while True:
             reply = await send_action(self, request)
-            results += reply.results
+            total.results += reply.results
+            total.needs_fork += reply.needs_fork
+            for outcome, count in reply.counts.items():
+                total.counts[outcome] = total.counts.get(outcome, 0) + count
             if not reply.next:
-                return results
+                return total
+            request.cursor = reply.next
+
+    async def delete_tasks(
+        self, queue: str, *, group: str = "", err: str = "", error: str = "", force: bool = False
+    ) -> int:
+        """Delete the unclaimed tasks of a queue, and return how many there were. The filter is as for :meth:`jobs`.
+
+        Tasks that are inserted or changed meanwhile stay, and without ``force``, so do workflows that have not ended. The
+        tasks are deleted in batches. The count lacks up to 10,000 for each response that was lost, as in a failover.
+        """
+        request = job_api.DeleteTasksRequest(
+            queue=queue, group=group, err=err, error=error, force=force, before=await self.time()
+        )
+        count = 0
+        while True:
+            reply = await send_bulk(self, request)
+            count += reply.count
+            if not reply.next:
+                return count
             request.cursor = reply.next
 
     async def move(self, task: Task, queue: str) -> Task:
@@ -1272,6 +1301,13 @@ async def send_action(
     return await calls_of(client).change(
         verb, request, job_api.ActionReply, request.idempotency_key
     )
+
+
+async def send_bulk(client: AsyncClient, request: job_api.DeleteTasksRequest) -> job_api.BulkReply:
+    """Send the request for one page of a deletion or a move. Give it a ``before``, because a retry would get a later one."""
+    verb = "move_tasks" if isinstance(request, job_api.MoveTasksRequest) else "delete_tasks"
+    request = replace(request, claimant=client.claimant)
+    return await calls_of(client).reply(verb, request, job_api.BulkReply)
 
 
 async def send_modification(
@@ -1340,10 +1376,6 @@ class ErrorFilter(NamedTuple):
     substring: str = ""  # a part of the full error, including its traceback
     short_error: str = ""  # the exact short error, as ``raftq failures`` shows it
 
-    def matches(self, task: Task) -> bool:
-        """Return whether the task matches the filter."""
-        return self.substring in task.err and self.short_error in {"", task.error}
-
 
 def skipped_workflows(count: int, path: str, errors: ErrorFilter) -> str:
     """Return the advice for the workflows under a path that only a fork can continue."""
@@ -1365,35 +1397,3 @@ def refuse_blocked(task: Task) -> None:
     """Raise ``InvalidRequest`` for a blocked task, because a new arrival time would drop its dependencies."""
     if task.after:
         raise InvalidRequest(f"task {task.id} is waiting for other tasks, and has not run")
-
-
-async def modify_skipping_conflicts(
-    client: AsyncClient,
-    *,
-    changes: Sequence[Change] = (),
-    deletes: Sequence[Task | Target | Delete] = (),
-) -> int:
-    """Change or delete tasks, skipping those that another client has changed meanwhile. Return how many succeeded."""
-    changed = await _send_skipping_conflicts(lambda parts: client.modify(changes=parts), changes)
-    deleted = await _send_skipping_conflicts(lambda parts: client.modify(deletes=parts), deletes)
-    return changed + deleted
-
-
-async def _send_skipping_conflicts(
-    send: Callable[[Sequence[Part]], Awaitable[object]], parts: Sequence[Part]
-) -> int:
-    while parts:
-        try:
-            await send(parts)
-        except DependencyError as error:
-            failed = {part.id for part in error.failed}
-            parts = [part for part in parts if part.id not in failed]
-        except TooLarge:  # an operator can lower max_operations
-            if len(parts) == 1:
-                raise
-            half = len(parts) // 2
-            count = await _send_skipping_conflicts(send, parts[:half])
-            return count + await _send_skipping_conflicts(send, parts[half:])
-        else:
-            break
-    return len(parts)

@@ -1,17 +1,10 @@
-"""Bulk operations: split new tasks or docs into request-sized batches, and delete or move a queue's unclaimed tasks."""
+"""Split new tasks or docs into request-sized batches."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from msgspec import Raw
-
-from raftq.client.async_client import FIRST, ErrorFilter, modify_skipping_conflicts
-from raftq.client.sync_client import Client, bridge_of
-from raftq.model.tasks import Task, has_lease
-
-_ANY_ERROR: Final = ErrorFilter()
 
 T = TypeVar("T")
 
@@ -43,39 +36,3 @@ def batches(
 
 def _size_bytes(value: Any) -> int:
     return len(value) if isinstance(value, bytes | Raw) else len(json.dumps(value))
-
-
-def delete_unclaimed(
-    client: Client, queue: str, limit: int, errors: ErrorFilter = _ANY_ERROR, *, force: bool = False
-) -> int:
-    """Delete up to ``limit`` unclaimed tasks that match ``errors``. Return how many were deleted."""
-    deleted = 0
-    for tasks in unclaimed(client, queue, errors):
-        deletes = [task.delete(force=force) for task in tasks[: limit - deleted]]
-        deleted += bridge_of(client).run(partial(modify_skipping_conflicts, deletes=deletes))
-        if deleted >= limit:
-            break
-    return deleted
-
-
-def move_unclaimed(client: Client, queue: str, to: str, *, force: bool = False) -> int:
-    """Move the unclaimed tasks to another queue, with their arrival times but without errors. Return their number."""
-    began_at, moved = client.time(), 0
-    for tasks in unclaimed(client, queue):
-        # Skip tasks that were inserted after the start, or a busy producer could keep this loop running forever. Clear
-        # the error, because a move with an error counts as a failure.
-        changes = [
-            task.change(queue=to, err="", force=force) for task in tasks if task.created <= began_at
-        ]
-        moved += bridge_of(client).run(partial(modify_skipping_conflicts, changes=changes))
-    return moved
-
-
-def unclaimed(client: Client, queue: str, errors: ErrorFilter = _ANY_ERROR) -> Iterator[list[Task]]:
-    """Yield the unclaimed tasks that match ``errors``, page by page."""
-    now_ms = client.time()
-    cursor = FIRST
-    while cursor:
-        page = client.page(queue, cursor, omit_values=True)
-        cursor = page.next
-        yield [task for task in page.tasks if errors.matches(task) and not has_lease(task, now_ms)]

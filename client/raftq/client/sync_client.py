@@ -293,6 +293,7 @@ class Client:
     job_counts = _blocking(AsyncClient.job_counts)
     cancel = _blocking(AsyncClient.cancel)
     requeue = _blocking(AsyncClient.requeue)
+    delete_tasks = _blocking(AsyncClient.delete_tasks)
     move = _blocking(AsyncClient.move)
     peek = _blocking(AsyncClient.peek)
     wait_empty = _blocking(AsyncClient.wait_empty)

@@ -25,6 +25,7 @@ from raftq.errors import (
 from raftq.transport.cluster_ids import Node, OtherCluster
 from raftq.wire.documents import Document
 from raftq.wire.history import DeleteRequest
+from raftq.wire.jobs import DeleteTasksRequest
 from raftq.wire.membership import ClusterChange
 
 
@@ -34,7 +35,9 @@ class FailedAttempts:
     def __init__(self, document: Document, began_at: float) -> None:
         self.key = getattr(document, "idempotency_key", "")
         # The client gives a key to every request that changes something, except to those that are harmless to repeat.
-        self._changes_state = bool(self.key) or isinstance(document, ClusterChange | DeleteRequest)
+        self._changes_state = bool(self.key) or isinstance(
+            document, ClusterChange | DeleteRequest | DeleteTasksRequest
+        )
 
         # For the decision whether to retry.
         self.began_at = began_at  # monotonic time

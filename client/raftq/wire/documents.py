@@ -552,7 +552,19 @@ class RenewReply(TopLevelReply, kw_only=True):
 # --- tasks -------------------------------------------------------------------------------------
 
 
-class TasksRequest(Document):
+class TaskFilter(Document):
+    """The fields that select tasks in a listing or a bulk action. An empty one selects all."""
+
+    group: Annotated[str, Meta(max_length=64)] = ""
+    err: Annotated[str, Meta(max_length=4_096)] = ""
+    error: Annotated[str, Meta(max_length=4_096)] = ""
+    origin: Annotated[str, Meta(max_length=256)] = ""
+
+
+SearchText = Annotated[str, Meta(max_length=256)]
+
+
+class TasksRequest(TaskFilter):
     """Tasks by queue, claimant and ids. Give at least one of ``queue``, ``id`` and ``after``.
 
     With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the response has only tasks that
@@ -564,12 +576,16 @@ class TasksRequest(Document):
     in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
     Replaced uses that are still running come first, in their order.
 
+    ``group``, ``err``, ``error``, ``origin`` and ``text`` select as in a list of jobs. They need ``queue`` or ``after``, and
+    the response is then a page, which can be empty without being the last one.
+
     ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer together with their headers.
     """
 
     queue: str = ""
     claimant: str = ""
     state: TaskState = ""
+    text: SearchText = ""
     key: TaskKey = ""
     id: Annotated[list[Id], Meta(max_length=1_000)] = []
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100

@@ -15,7 +15,9 @@ from raftq.wire.documents import (
     Prefixes,
     QueueName,
     Reply,
+    SearchText,
     Task,
+    TaskFilter,
     TaskKey,
     TimeMs,
     TopLevelReply,
@@ -47,15 +49,12 @@ def is_under(queue: str, path: str) -> bool:
     return f"{queue}/".startswith(f"{path.rstrip('/')}/")
 
 
-class JobFilter(Document):
+class JobFilter(TaskFilter):
     """The fields that select jobs."""
 
     queue: Annotated[str, Meta(max_length=256)] = ""
     path: Annotated[str, Meta(max_length=256)] = ""
     state: StateFilter = ""
-    group: Annotated[str, Meta(max_length=64)] = ""
-    err: Annotated[str, Meta(max_length=4_096)] = ""
-    error: Annotated[str, Meta(max_length=4_096)] = ""
     cursor: Annotated[
         str, Meta(pattern=r"^([0-9]{1,16}:[0-9]:[0-9][0-9-]{0,60}:[^\x00-\x20]{0,256})?\Z")
     ] = ""
@@ -66,11 +65,14 @@ class JobsRequest(JobFilter):
 
     ``queue`` selects a function's queue with its dead-letter and done queues, or only one of the latter. ``path`` selects
     all queues at or below it, such as those of an app. With neither, all queues with names like ``APP/FUNCTION`` are
-    listed. ``err`` is a part of a job's last error, and ``error`` its exact short form.
+    listed. ``err`` is a part of a job's last error, and ``error`` its exact short form. ``origin`` is the queue from which
+    it was dead-lettered. ``text`` is a part of its arguments or its key, or else its whole id. The arguments are searched as
+    JSON, case-insensitively for ASCII letters.
 
     Send ``next`` of a response as ``cursor``, with the same filter. A page can be empty without being the last one.
     """
 
+    text: SearchText = ""
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     omit_values: bool = False
 
@@ -130,6 +132,7 @@ class ActionRequest(JobFilter):
     ids: Annotated[list[Id], Meta(max_length=MAX_IDS)] = field(default_factory=list)
     key: TaskKey = ""
     before: TimeMs | UnsetType = UNSET
+    max_results: Annotated[int, Meta(ge=0, le=MAX_IDS)] = MAX_IDS
     claimant: Claimant = ANONYMOUS
     dry_run: bool = False
     idempotency_key: IdempotencyKey = ""
@@ -140,9 +143,9 @@ class CancelRequest(ActionRequest):
 
     Select them by ``ids``, by ``queue`` and ``key``, or with the filter of a list of jobs, page by page. With ``ids``,
     ``queue`` must be their function, if it is given. A filter selects no dead-lettered job unless its ``state`` says so,
-    and leaves a child to its workflow if it selects both. Jobs that were created after ``before`` are left alone; with a
-    filter, the default is the time of the first page. A key selects all its unfinished runs, and the result is that of the
-    oldest.
+    and leaves a child to its workflow if it selects both. Jobs that were created after ``before``, or dead-lettered
+    after it if ``state`` is ``failed``, are left alone; with a filter, the default is the time of the first page. A key
+    selects all its unfinished runs, and the result is that of the oldest.
 
     A job is kept as cancelled, and its worker stops it. With ``release``, it leaves its queue without waiting for that.
     A workflow that has started first runs its compensations. A plain task is deleted if it is held, or if its queue is not
@@ -186,9 +189,14 @@ class ActionReply(TopLevelReply, kw_only=True):
 
     With a filter, ``before`` is the time at which the selection was made. Send that of a dry run with the real request, so
     that no newer job is changed.
+
+    ``results`` has at most ``max_results`` of each outcome. ``counts`` has the number of all results by outcome, and
+    ``needs_fork`` the number of those that need a fork.
     """
 
     results: list[ActionResult]
+    counts: dict[Outcome, int] = field(default_factory=dict)
+    needs_fork: int = 0
     before: int | UnsetType = UNSET
     next: str | UnsetType = UNSET
 
@@ -224,6 +232,43 @@ class NewJobReply(TopLevelReply, kw_only=True):
 
     id: str
     queue: str
+
+
+class DeleteTasksRequest(TaskFilter):
+    """Delete the unclaimed tasks of one queue that match a filter, page by page. This needs ``read`` and ``delete``.
+
+    The filter is as in a list of jobs. Tasks that were inserted or changed after ``before`` are left alone; the default is
+    the time of the first page. Workflows that have not ended are skipped without ``force``, because their compensations
+    would not run. A page that is retried does not count the tasks that it has already deleted.
+    """
+
+    queue: QueueName = ""
+    before: TimeMs | UnsetType = UNSET
+    force: bool = False
+    claimant: Claimant = ANONYMOUS
+    dry_run: bool = False
+    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[0-9]{1,18}(-[0-9]{1,18}){0,2})?\Z")] = ""
+
+
+class MoveTasksRequest(DeleteTasksRequest):
+    """Move the unclaimed tasks of one queue to the queue ``to``, on which this needs ``insert``.
+
+    They are selected as for a deletion. Each keeps its id, value, priority and arrival time, but loses its last error.
+    """
+
+    to: QueueName = ""
+
+
+class BulkReply(TopLevelReply, kw_only=True):
+    """How many tasks of this page were changed, and how many ``workflows`` were skipped.
+
+    If there is another page, ``next`` is its cursor. ``before`` is the time at which the selection was made.
+    """
+
+    count: int
+    workflows: int
+    before: int
+    next: str | UnsetType = UNSET
 
 
 class ScheduledJob(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
+from raftq_cluster.backends.task_filter import NO_FILTER, TaskFilter
 from raftq_cluster.core.events import Raw
 from raftq_cluster.core.handlers.growth import TASK_BYTES, Growth
 from raftq_cluster.core.operations import Claim, Insert, Operation
@@ -53,6 +54,9 @@ class TaskPage(NamedTuple):
     # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor of another backend restarts the listing.
     cursor: str
     after: str = ""  # not a position: if set, list the tasks that wait for the task with this id
+    filter: TaskFilter = (
+        NO_FILTER  # the listing may miss a task that only begins to match meanwhile
+    )
 
 
 class TaskRows(NamedTuple):

@@ -6,18 +6,20 @@ pages use the cached list, so their cost does not depend on the queue's length. 
 exactly one page, even if it is changed meanwhile. The exception is a task that a change makes wait for another: it and
 its followers get new insertion numbers (``Task.seq``), as if they were deleted and inserted again. So do
 the tasks of a prefix that moves to another shard, where the listing starts again.
+
+A filter is applied while the list is built, so a search sorts and copies only the tasks that match.
 """
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Generator, Iterator, Sequence
-from heapq import merge
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq.wire.names import prefix_of
 from raftq_cluster.backends.api import BackendError, ReadRequest, TaskPage, TaskRows
+from raftq_cluster.backends.task_filter import NO_FILTER, TASK_COST, TaskFilter
 from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
@@ -25,12 +27,14 @@ from raftq_cluster.core.queries import Docs, Groups, QueueSettings, Tasks
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
-TASKS_PER_STEP: Final = 20_000  # tasks examined per event loop iteration: a few ms of work
+TASKS_PER_STEP: Final = 10_000  # tasks examined per event loop iteration: a few ms of work
 MAX_CACHED_LISTINGS: Final = 8  # how many listings are cached at a time
 CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps deleted tasks in memory
+_BATCH_TASKS: Final = 500
 _seq: Final = attrgetter("seq")
 
-_Listing: TypeAlias = tuple[str, str]  # the queue's name, and the id of the awaited task or ""
+# The queue's name, the id of the awaited task or "", and the filter.
+_Listing: TypeAlias = tuple[str, str, TaskFilter]
 
 
 class _Cursor(NamedTuple):
@@ -69,6 +73,7 @@ class _CachedListing(NamedTuple):
     machine: Machine
     as_of: int  # the log index
     runs: Sequence[_Run]
+    is_long: bool = False  # whether it took several steps to build
 
     def is_current(self, machine: Machine, start_index: int) -> bool:
         """Return whether this has the tasks of ``machine`` for a listing that began at ``start_index``."""
@@ -103,17 +108,19 @@ class TaskPages:
         cursor = _Cursor.parse(request.cursor)
         if cursor.moves != moves:
             cursor = _Cursor(moves=moves)
-        listing = (request.query.queue, request.after)
+        listing = (request.query.queue, request.after, request.filter)
         cached = self._cache.get(listing)
         is_first_page = cursor.last_seq == 0
         if is_first_page or cached is None or not cached.is_current(machine, cursor.start_index):
             cached = await _build_listing(machine, *listing)
-            # A shorter listing is quickly built again.
-            if sum(len(run.tasks) for run in cached.runs) > TASKS_PER_STEP:
+            if cached.is_long:  # a shorter listing is quickly built again
                 self._add_to_cache(listing, cached)
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
-        return _next_page(request, cached, cursor)
+        page = _next_page(request, cached, cursor)
+        if not page.next:  # the caller may have deleted all these tasks
+            self._evict(listing)
+        return page
 
     def _add_to_cache(self, listing: _Listing, cached: _CachedListing) -> None:
         self._evict(listing)
@@ -125,8 +132,15 @@ class TaskPages:
 
     def _evict(self, listing: _Listing) -> None:
         if listing in self._cache:
-            del self._cache[listing]
             self._timers.pop(listing).cancel()
+            _free_in_steps(list(self._cache.pop(listing).runs))
+
+
+def _free_in_steps(runs: list[_Run]) -> None:
+    """Drop one run in each iteration of the event loop, because it can have the last references to its tasks."""
+    if runs:
+        runs.pop()
+        asyncio.get_running_loop().call_soon(_free_in_steps, runs)
 
 
 def _name_in(machine: Machine, request: ReadRequest) -> str:
@@ -149,55 +163,111 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
         await asyncio.sleep(0)
 
 
-async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _CachedListing:
+async def _build_listing(
+    machine: Machine, name: str, awaited_id: str, wanted: TaskFilter
+) -> _CachedListing:
     """Collect the tasks that wait for ``awaited_id``, or else those of the queue ``name``, in insertion order."""
+    index, queue = machine.index, machine.queues.get(name)
     if awaited_id:
         followers = list(machine.links.dependents.get(awaited_id, {}).values())
-        return _CachedListing(machine, machine.index, [_sorted_run(followers)])
-    index, queue = machine.index, machine.queues.get(name)
+        return await _select(machine, index, followers, wanted)
     if queue is None:
         return _CachedListing(machine, index, ())
-    if queue.size <= TASKS_PER_STEP:
-        return _CachedListing(machine, index, [_sorted_run([*queue.ready, *queue.waiting])])
-    # Capture the tasks as they are now, because the queue can change between iterations. A view does so without
-    # copying; its None items are skipped. With groups, copying all tasks is cheaper than a view of every group.
-    members = (
-        chain(queue.ready.marked_view(), queue.waiting.view())
-        if queue.groups is None
-        else iter(list(machine.tasks.values()))
-    )
-    runs = []
-    while batch := list(islice(members, TASKS_PER_STEP)):
-        run = [task for task in batch if task is not None and task.queue.name == name]
-        runs.append(_sorted_run(run))
+    # The queue can change between two steps. A view has the tasks of one moment without copying them.
+    if queue.groups is None:
+        members = chain(queue.ready.marked_view(), queue.waiting.view())
+        return await _select(machine, index, members, wanted)
+    # Views of all groups at once would copy most tasks. So each group is read when its turn comes. A task that has left
+    # it by then is among those that were added to the waiting ones.
+    waiting, groups, added = queue.waiting, queue.groups, list[Task]()
+    waiting.watchers += (added,)
+    try:
+        names = [wanted.group] if wanted.group else groups.names()
+        ready = chain.from_iterable(chain.from_iterable(map(groups.views, names)))
+        return await _select(machine, index, chain(waiting.view(), ready, added), wanted)
+    finally:
+        waiting.watchers = tuple([it for it in waiting.watchers if it is not added])
+
+
+async def _select(
+    machine: Machine, index: int, members: Iterable[Task | None], wanted: TaskFilter
+) -> _CachedListing:
+    """Return a listing of the tasks that may match. It can have a task more than once."""
+    tasks, runs, run, steps = filter(None, members), [], list[Task](), 0
+    while True:
+        selected, is_last = _select_some(tasks, wanted)
+        run += selected
+        if is_last or len(run) >= TASKS_PER_STEP:
+            runs.append(_sorted_run(run))
+            run = []
+        if is_last:
+            return _CachedListing(machine, index, runs, is_long=steps > 0)
+        steps += 1
         await asyncio.sleep(0)
-    return _CachedListing(machine, index, runs)
+
+
+def _select_some(tasks: Iterator[Task], wanted: TaskFilter) -> tuple[list[Task], bool]:
+    """Examine tasks for one step. Return those that may match, and whether none is left."""
+    if wanted == NO_FILTER:
+        selected = list(islice(tasks, TASKS_PER_STEP))
+        return selected, len(selected) < TASKS_PER_STEP
+    selected, budget, may_select = [], TASKS_PER_STEP * TASK_COST, wanted.may_select
+    per_task, per_value_byte, per_err_byte = wanted.costs()
+    for task in tasks:
+        if may_select(task):
+            selected.append(task)
+        budget -= per_task + per_value_byte * len(task.value) + per_err_byte * len(task.shared.err)
+        if budget <= 0:
+            return selected, False
+    return selected, True
 
 
 def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskRows:
-    """Return the next page of tasks that still exist and match. Examine at most ``TASKS_PER_STEP`` tasks."""
-    query = page.query
+    """Return the next page of tasks that still exist and match. Examine tasks for at most one step."""
+    query, wanted, last_seq = page.query, page.filter, cursor.last_seq
     rows: list[TaskRow] = []
-    tasks = merge(*[_tasks_after(run, cursor.last_seq) for run in cached.runs], key=itemgetter(0))
-    for examined, (seq, task) in enumerate(tasks, 1):
-        if _matches(task, page):
-            rows.append(task.row()._replace(value=b"") if query.omit_values else task.row())
-        if len(rows) == query.limit or examined == TASKS_PER_STEP:
-            return TaskRows(rows, next=str(cursor._replace(last_seq=seq)))
+    has_value = not query.omit_values
+    has_filter, budget = wanted != NO_FILTER, TASKS_PER_STEP * TASK_COST
+    has_conditions = query.state or query.claimant or page.after
+    per_task, per_value_byte, per_err_byte = wanted.costs()
+    while batch := _tasks_after(cached.runs, last_seq):
+        for seq, task in batch:
+            is_there = task.pos != DELETED and query.queue in ("", task.queue.name)
+            if is_there and (not has_conditions or _matches(task, page)):
+                if has_filter:
+                    budget -= per_value_byte * len(task.value) + per_err_byte * len(task.shared.err)
+                if not has_filter or wanted.may_select(task):
+                    rows.append(task.row(has_value))
+            budget -= per_task
+            if len(rows) == query.limit or budget <= 0:
+                return TaskRows(rows, next=str(cursor._replace(last_seq=seq)))
+        last_seq = batch[-1][0]
     return TaskRows(rows, next="")
 
 
-def _tasks_after(run: _Run, last_seq: int) -> Iterator[tuple[int, Task]]:
-    rest = range(bisect_right(run.seqs, last_seq), len(run.seqs))
-    return zip(map(run.seqs.__getitem__, rest), map(run.tasks.__getitem__, rest), strict=True)
+def _tasks_after(runs: Sequence[_Run], last_seq: int) -> list[tuple[int, Task]]:
+    """Return some of the next tasks in order, each once and with its insertion number; none only at the end.
+
+    Sorting slices of the runs is cheaper than a heap, which Python would update for each task.
+    """
+    rests = [(run, bisect_right(run.seqs, last_seq)) for run in runs]
+    rests = [(run, start) for run, start in rests if start < len(run.seqs)]
+    if not rests:
+        return []
+    share = max(1, min(_BATCH_TASKS, TASKS_PER_STEP // len(rests)))  # of one run
+    end_seq = min([run.seqs[min(start + share, len(run.seqs)) - 1] for run, start in rests])
+    found: dict[int, Task] = {}
+    for run, start in rests:
+        if run.seqs[start] <= end_seq:
+            end = bisect_right(run.seqs, end_seq)
+            found.update(zip(run.seqs[start:end], run.tasks[start:end], strict=True))
+    return sorted(found.items(), key=itemgetter(0))
 
 
 def _matches(task: Task, page: TaskPage) -> bool:
     query = page.query
     return (
-        task.pos != DELETED
-        and query.queue in {"", task.queue.name}
-        and (not query.state or task.is_in_state(query.state))
+        (not query.state or task.is_in_state(query.state))
         and (not query.claimant or (task.is_held() and task.work.claimant == query.claimant))
         and (not page.after or page.after in (task.shared.after or ()))
     )

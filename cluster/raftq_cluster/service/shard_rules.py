@@ -49,6 +49,8 @@ class Forward:
     """The fields of the request with any of which the verb is ``LOCAL`` instead."""
     by_queue: str = ""
     """The field of the request that names a queue or a namespace."""
+    with_queue: str = ""
+    """The field of the request that names a second queue, which must be in the same shard."""
     by_id: str = ""
     """The field of the request that names a task."""
     merge: Merge | None = None

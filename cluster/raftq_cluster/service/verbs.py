@@ -59,7 +59,7 @@ from raftq_cluster.service.diagnostics.waiting_reasons import group_documents, r
 from raftq_cluster.service.diagnostics.workflow_reports import explain_children
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
-from raftq_cluster.service.jobs import actions, listing
+from raftq_cluster.service.jobs import actions, bulk, listing
 from raftq_cluster.service.jobs.rerun import enqueue_new_job
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace, check_queue
@@ -248,12 +248,19 @@ async def _read_listing(
         document.key,
         document.max_value_bytes,
     )
-    is_stale = document.consistency == "stale"
+    is_stale, wanted = document.consistency == "stale", listing.filter_of(document, document.text)
+    if any(wanted) and (document.id or document.key):
+        raise Refusal("invalid", "a filter cannot be combined with id or key", field="id")
+    if wanted.text:  # the page ends before its values get large
+        query = queries.Tasks(query.queue, query.claimant, (), query.limit, False, query.state)
     # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.
-    if (document.cursor or document.after) and not document.id:
-        page = TaskPage(query, document.cursor or FIRST_PAGE, document.after)
+    if (document.cursor or document.after or any(wanted)) and not document.id:
+        page = TaskPage(query, document.cursor or FIRST_PAGE, document.after, wanted)
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
+        if wanted.text:  # the backend has not searched the large values
+            size_bytes = sum([len(row.value) for row in rows])
+            rows = await compute(service, size_bytes, partial(list, filter(wanted.has_text, rows)))
         return answer.index, rows, cursor
     answer = await service.read(query, stale=is_stale)
     return answer.index, answer.value, ""
@@ -610,6 +617,10 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("trigger_schedule", partial(enqueue_new_job, _call_by_name), LOCAL),
     AsyncVerb("requeue", partial(actions.requeue, _call_by_name), LOCAL),
     # Stored data.
+    AsyncVerb("delete_tasks", bulk.delete_tasks, Forward(by_queue="queue", writes=True)),
+    AsyncVerb(
+        "move_tasks", bulk.move_tasks, Forward(by_queue="queue", with_queue="to", writes=True)
+    ),
     AsyncVerb("docs", _docs, Forward(by_queue="namespace")),
     AsyncVerb("namespaces", _namespaces, Forward(merge=rules.namespaces, lists_data=True)),
     AsyncVerb("queues", _queues, Forward(merge=rules.queues, lists_data=True)),

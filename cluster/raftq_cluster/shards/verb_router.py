@@ -118,6 +118,10 @@ class VerbRouter:
             named = [locator.shard_to_read(id_, grants) for id_ in document.id]
             return [next(filter(None, [*named, *map(owners.of, document.prefix)]), owners.own)]
         if queue := getattr(document, rule.by_queue, ""):
+            other = getattr(document, rule.with_queue, "") or queue
+            if owners.of(other) != owners.of(queue):
+                why = f"{other} is in the shard {owners.of(other)}, {queue} in {owners.of(queue)}"
+                raise Refusal("invalid", f"one request changes one shard, and {why}")
             has_moved = rule.reads_history and prefix_of(queue) in owners.latest
             return owners.file.shards if has_moved else [owners.of(queue)]
         if id_ := getattr(document, rule.by_id, ""):

@@ -133,6 +133,13 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
             (Requirement("read", "Q/err"), Requirement("delete", "Q/err"), Requirement("insert")),
         ),
     ),
+    "delete_tasks": (Rule({"queue": "Q"}, (Requirement("read"), Requirement("delete"))),),
+    "move_tasks": (
+        Rule(
+            {"queue": "Q/err", "to": "Q"},
+            (Requirement("read", "Q/err"), Requirement("delete", "Q/err"), Requirement("insert")),
+        ),
+    ),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
     "task_events": (sees({"id": "T"}),),
     "search_history": (

@@ -127,7 +127,7 @@ def test_check_against_is_critical_for_incompatible_code(check, old, new, says):
 
 
 def test_check_against_shows_progress_on_stderr(check, monkeypatch):
-    monkeypatch.setattr(replay_check, "PROGRESS_S", 0)
+    monkeypatch.setattr("raftq.cli.progress.PROGRESS_S", 0)
     monkeypatch.setattr(replay_check, "READS_IN_FLIGHT", 1)
     assert check().err.splitlines() == [f"checked {n} of 4 unfinished jobs" for n in (1, 2, 3, 4)]
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 
-from raftq.client.bulk import delete_unclaimed
 from raftq.client.sync_client import Client
 
 
@@ -18,8 +17,4 @@ def count_waiting(client: Client, queues: Sequence[str]) -> int:
 
 def purge(client: Client, queues: Sequence[str]) -> int:
     """Delete the unclaimed tasks, and return how many were deleted."""
-    deleted = 0
-    for queue in queues:
-        count = count_waiting(client, [queue])
-        deleted += delete_unclaimed(client, queue, count)
-    return deleted
+    return sum(map(client.delete_tasks, queues))

@@ -80,7 +80,7 @@ def _confirm(invocation: Invocation, client: "Client", request: "CancelRequest")
     if invocation.dry_run or invocation.yes:
         return
     preview = Tally()
-    preview.send(client, replace(request, dry_run=True))
+    preview.send(invocation, client, replace(request, dry_run=True))
     if count := sum(preview.outcomes[outcome] for outcome in CHANGED):
         invocation.confirm(
             f"Cancel {'1 job' if count == 1 else f'{count} jobs'} of {request.path}?"

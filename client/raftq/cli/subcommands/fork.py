@@ -52,7 +52,9 @@ def command(
     """
     with invocation.client() as client:
         if everything or errors.substring or errors.short_error:
-            return _fork_all(invocation, client, _failed_ids(client, name, errors), step)
+            return _fork_all(
+                invocation, client, _failed_ids(invocation, client, name, errors), step
+            )
         if name.startswith("/") and not client.workflows(id=name):
             raise click.UsageError(
                 f"To fork the failed workflows of {name}, add --all or --err TEXT."
@@ -100,12 +102,16 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
     return printable("; ".join([text, *(f"{note} {it}" for note, it in notes.items() if it)]))
 
 
-def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:
+def _failed_ids(
+    invocation: Invocation, client: "Client", path: str, errors: "ErrorFilter"
+) -> list[str]:
     """Return all ids before the first fork, which might otherwise fail in time to be forked again."""
     from raftq.cli.job_search import find_jobs, spelled_path
 
     selection = {"err": errors.substring, "error": errors.short_error, "omit_values": True}
-    failed = find_jobs(client, path=spelled_path(client, path), state="failed", **selection)
+    failed = find_jobs(
+        invocation, client, path=spelled_path(client, path), state="failed", **selection
+    )
     return [task.id for task in failed if task.kind == "workflow" and not task.cancelled]
 
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     "--text",
     default="",
     metavar="TEXT",
-    help="Only jobs with this text in their arguments; in any state, unless you name one.",
+    help="Only jobs with this text in their arguments or key, ignoring case; in any state, unless you name one.",
 )
 @click.option(
     "--by-function",
@@ -113,7 +113,10 @@ def _list_jobs(
     """Print up to ``limit`` matching jobs, and a hint at the jobs that the list leaves out."""
     from raftq.cli.columns import JOBS, JOBS_WITH_STATE
 
-    found, state = _matching(client, path, omit_values=False, **filters), filters.get("state")
+    found, state = (
+        _matching(invocation, client, path, omit_values=False, **filters),
+        filters.get("state"),
+    )
     if state == "running":  # those that have run longest; any page may have them
         jobs = heapq.nsmallest(limit + 1, found, key=lambda job: job.claimed_at or job.at)
     else:
@@ -128,22 +131,17 @@ def _list_jobs(
         _report_retrying(invocation, client, path, filters | {"state": "retrying"})
 
 
-def _matching(client: "Client", path: str, text: str = "", **selection: Any) -> Iterator["Task"]:
-    """Yield the jobs that the node selects, and whose arguments contain ``text`` as this command prints them."""
-    from raftq.cli.columns import value_text
-    from raftq.cli.documents import job_document
-
-    path = spelled_path(client, path)
-    for task in find_jobs(client, path=path, **selection):
-        if not text or text in value_text(job_document(task)["arguments"]):
-            yield task
+def _matching(
+    invocation: Invocation, client: "Client", path: str, **selection: Any
+) -> Iterator["Task"]:
+    return find_jobs(invocation, client, path=spelled_path(client, path), **selection)
 
 
 def _report_retrying(
     invocation: Invocation, client: "Client", path: str, filters: dict[str, str]
 ) -> None:
     """Report how many matching jobs will be retried, because the list of failed jobs does not include them."""
-    retrying = sum(1 for _ in _matching(client, path, omit_values="text" not in filters, **filters))
+    retrying = sum(1 for _ in _matching(invocation, client, path, omit_values=True, **filters))
     if retrying:
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
         options = [word for name, value in filters.items() for word in (f"--{name}", value)]
@@ -180,7 +178,9 @@ def _count_by_function(
     from raftq.wire.jobs import JobCounts
 
     states = defaultdict[str, Counter[str]](Counter)
-    for job in _matching(client, path, omit_values=False, **filters):  # headers come with values
+    for job in _matching(
+        invocation, client, path, omit_values=False, **filters
+    ):  # headers come with values
         column = "ended" if job.state in ("finished", "cancelled") else job.state
         states[function_of(job)][column] += 1
     if path and not states:

@@ -22,9 +22,9 @@ def command(invocation: Invocation, queue: str, to: str, *, force: bool) -> int:
     Each task keeps its id, value, priority and due time, but loses its last error. Use it, for example, to move the
     jobs of a renamed function. Workflows are refused without --force.
     """
-    from raftq.cli.reports import report_count
+    from raftq.cli.job_actions import run_bulk
     from raftq.cli.suggestions import warn_if_unknown_queue
-    from raftq.client.bulk import move_unclaimed, unclaimed
+    from raftq.wire.jobs import MoveTasksRequest
 
     if queue == to:
         raise click.UsageError("QUEUE and TO are the same.")
@@ -36,11 +36,8 @@ def command(invocation: Invocation, queue: str, to: str, *, force: bool) -> int:
             raise click.UsageError(
                 f"The tasks of {queue} have failed. Move them with: raftq requeue {queue} --all --to {to}"
             )
-        if invocation.dry_run:
-            count = sum(len(tasks) for tasks in unclaimed(client, queue))
-        else:
-            count = move_unclaimed(client, queue, to, force=force)
-        report_count(invocation, count, f"moved to {to}")
+        request = MoveTasksRequest(queue=queue, to=to, force=force, dry_run=invocation.dry_run)
+        count = run_bulk(invocation, client, request, f"moved to {to}")
         if not first:
             warn_if_unknown_queue(invocation, client, queue)
         return OK if count else NOTHING

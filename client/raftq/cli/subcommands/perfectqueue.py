@@ -129,7 +129,7 @@ def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     """List the jobs of the table in the configuration file, or of all apps, as perfectqueue does."""
     prefix = f"/{config['table']}/" if "table" in config else ""
     with invocation.client() as client:
-        jobs = sorted(find_jobs(client, path=prefix), key=lambda job: job.at)
+        jobs = sorted(find_jobs(invocation, client, path=prefix), key=lambda job: job.at)
     for row in (HEADERS, *(_row(job, prefix) for job in jobs)):
         click.echo(ROW_FORMAT.format(*row))
     click.echo(f"{len(jobs)} entries.")

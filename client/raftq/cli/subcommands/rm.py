@@ -52,7 +52,7 @@ def command(
     """Delete tasks. Tasks that another client has claimed are refused, and so are workflows that have started and not ended.
 
     With --queue, the command first shows how many tasks it would delete, and asks for confirmation. Claimed tasks are
-    kept.
+    kept, and so are those that are inserted or changed meanwhile.
     """
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
@@ -83,14 +83,22 @@ def _purge_queue(
     invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter", *, force: bool
 ) -> int:
     """Delete the unclaimed tasks of a queue after confirmation. Each batch is atomic, but the whole is not."""
+    from msgspec.structs import replace
+
+    from raftq.cli.job_actions import run_bulk
     from raftq.cli.reports import report_count
-    from raftq.client.bulk import delete_unclaimed, unclaimed
+    from raftq.wire.jobs import DeleteTasksRequest
+
+    err, error = errors
+    request = DeleteTasksRequest(queue=queue, err=err, error=error, force=force)
 
     def count_deletable() -> int:
+        """Count the tasks, and exclude from the request those that come later."""
+        request.before = client.time()
         stats = client.queues(exact=[queue], limit=1)
         unclaimed_count = stats[0].tasks - stats[0].claimed if stats else 0
-        if unclaimed_count and (errors.substring or errors.short_error):  # a filter needs a scan
-            return sum(len(page) for page in unclaimed(client, queue, errors))
+        if unclaimed_count and (err or error):  # a filter needs a scan
+            return run_bulk(invocation, client, replace(request, dry_run=True))
         return unclaimed_count
 
     count = count_deletable()
@@ -108,6 +116,5 @@ def _purge_queue(
             f"nothing was deleted, because there are {new_count} such tasks now: run it again"
         )
         return CONFLICT
-    deleted = delete_unclaimed(client, queue, count, errors, force=force)
-    report_count(invocation, deleted, f"deleted from {queue}")
+    run_bulk(invocation, client, request, f"deleted from {queue}")
     return OK

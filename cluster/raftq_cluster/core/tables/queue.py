@@ -73,7 +73,7 @@ class Task(Item):
         """The time of the task's last change."""
         return self.work.modified or self.created
 
-    def row(self) -> TaskRow:
+    def row(self, has_value: bool = True) -> TaskRow:
         """Return an immutable copy of the task's fields."""
         shared, work = self.shared, self.work
         return _new(
@@ -83,7 +83,7 @@ class Task(Item):
                 self.version,
                 self.queue.name,
                 self.at,
-                self.value,
+                self.value if has_value else b"",
                 shared.encoding,
                 work.claimant,
                 work.claims,

@@ -328,14 +328,27 @@ EXAMPLES: Final[dict[str, Example]] = {
         },
     ),
     "cancel": Example(
-        {"queue": "/shop/order", "key": "7"}, {"results": [{"id": _ID, "outcome": "cancelled"}]}
+        {"queue": "/shop/order", "key": "7"},
+        {"results": [{"id": _ID, "outcome": "cancelled"}], "counts": {"cancelled": 1}},
     ),
     "requeue": Example(
         {"path": "/mail", "err": "Connection refused"},
-        {"results": [{"id": _ID, "outcome": "requeued"}], "before": _NOW_MS},
+        {
+            "results": [{"id": _ID, "outcome": "requeued"}],
+            "counts": {"requeued": 1},
+            "before": _NOW_MS,
+        },
     ),
     "trigger_schedule": Example(
         {"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/report"}
+    ),
+    "delete_tasks": Example(
+        {"queue": "/mail/out/err", "err": "no such mailbox"},
+        {"count": 120, "workflows": 0, "before": _NOW_MS},
+    ),
+    "move_tasks": Example(
+        {"queue": "/mail/out", "to": "/mail/send"},
+        {"count": 120, "workflows": 0, "before": _NOW_MS},
     ),
     "rerun": Example({"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/order"}),
     "fork_workflow": Example({"workflow": "/shop/order", "key": "7", "step": 3}, {"id": _ID}),

@@ -1,7 +1,7 @@
-"""Carry out the verbs ``cancel`` and ``requeue``: select tasks, and submit one modification for each (see ``rules``).
+"""Carry out the verbs ``cancel`` and ``requeue``: select tasks, and plan one modification for each (see ``rules``).
 
-The modifications are submitted together and succeed or fail independently. If a task has changed since it was read, for
-example by a renewal, it is read and planned again.
+The modifications succeed or fail independently. If a task has changed since it was read, for example by a renewal, it is
+read and planned again. With a filter, the modifications of a page are first tried as one, which costs half as much.
 
 A retry must not requeue a job that has failed again, nor cancel the next use of a key. Two things prevent that:
 
@@ -30,7 +30,7 @@ from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
-from raftq_cluster.core.outcomes import DEPEND
+from raftq_cluster.core.outcomes import DEPEND, Modified, Refused
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.jobs import rules
@@ -105,7 +105,7 @@ class _Action(ABC):
             raise
         if self._obstacle is not None and not self._has_changed():
             raise self._obstacle
-        return self._index, reply
+        return self._index, _summarized(reply, self._request.max_results)
 
     def _has_changed(self) -> bool:
         return any(result.outcome in api.CHANGED for result in self._results.values())
@@ -227,6 +227,7 @@ class _Action(ABC):
         has_keys = (
             self._request.idempotency_key and self._before is None and not self._request.dry_run
         )
+        steps = await self._submit_as_one(steps)
         sent = [step for step in steps if has_keys or step.plan.modification]
         if self._request.dry_run and self._is_filter:
             # Only the permissions remain to be checked, and one task of each queue shows them.
@@ -261,6 +262,36 @@ class _Action(ABC):
         if errors:
             raise next((error for error in errors if error.code == "outcome_unknown"), errors[0])
         return conflicts
+
+    async def _submit_as_one(self, steps: Sequence[_Step]) -> Sequence[_Step]:
+        """Try to change all tasks in one modification. Return the steps that remain: none, or all if it is refused."""
+        if self._request.dry_run or not self._is_filter:
+            return steps
+        plans = [step.plan.modification for step in steps if step.plan.modification]
+        # A held task is changed in its holder's name, and a workflow must be cancelled before its child.
+        if (
+            len(plans) < 2
+            or any(it.by for it in plans)
+            or any(it.task and it.task.parent for it in steps)
+        ):
+            return steps
+        changes = [change for plan in plans for change in plan.changes]
+        deletes = [delete for plan in plans for delete in plan.deletes]
+        if len(changes) + len(deletes) > self._client.limits.max_operations:
+            return steps
+        document = wire.ModifyRequest(claimant=plans[0].claimant, changes=changes, deletes=deletes)
+        operation = requests.modify_of(self._client, document, "json")
+        self._index, (outcome,) = await self._client.run([operation])
+        if isinstance(outcome, Refused):
+            return steps
+        changed = {row.id: row for row in responses.checked(outcome, self._index, Modified).changed}
+        for step in steps:
+            result = step.plan.result
+            if step.task and step.task.kind == "workflow" and result.id in changed:
+                after = responses.task_document(changed[result.id], "json", with_value=False)
+                result = self._result(step, after)
+            self._results[step.name] = result
+        return ()
 
     def _key_of(self, step: _Step, attempt: int) -> str:
         """The first key is the request's own, so that a client can delete it, and its reuse is noticed."""
@@ -300,6 +331,17 @@ class _Action(ABC):
         return reply
 
 
+def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:
+    """Count the results of a reply, and keep only the first ones of each outcome."""
+    results, reply.results, counts = reply.results, [], reply.counts
+    for result in results:
+        counts[result.outcome] = count = counts.get(result.outcome, 0) + 1
+        reply.needs_fork += result.needs_fork
+        if count <= max_results:
+            reply.results.append(result)
+    return reply
+
+
 def _check(request: api.ActionRequest) -> None:
     check_claimant(request.claimant)
     check_ids(request.ids, "ids")
@@ -315,10 +357,13 @@ def _check(request: api.ActionRequest) -> None:
         or request.group
         or request.err
         or request.error
+        or request.origin
         or request.cursor
     )
     if (request.ids or request.key) and has_filter:
-        detail = "ids and key cannot be combined with path, state, group, err, error or cursor"
+        detail = (
+            "ids and key cannot be combined with path, state, group, err, error, origin or cursor"
+        )
         raise Refusal("invalid", detail, field="ids")
     if not (request.ids or request.queue or request.path):
         raise Refusal("invalid", "ids, queue or path must be given", field="ids")
@@ -354,7 +399,7 @@ class _Cancel(_Action):
         return [("blocked",), [it for it in ACTIVE if it != "blocked" or not self._request.dry_run]]
 
     def _is_later(self, task: wire.Task, before: int) -> bool:
-        return task.created > before
+        return (task.modified if self._request.state == "failed" else task.created) > before
 
     async def _plan(self, task: wire.Task) -> Plan:
         if self._is_filter and task.parent and await self._is_selected(task.parent):

@@ -16,6 +16,7 @@ from raftq.wire.formats import Format
 from raftq.wire.names import queues_of
 from raftq.wire.queues import Queue, QueuesRequest
 from raftq_cluster.backends.api import FIRST_PAGE
+from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.service.api import ServiceApi
@@ -70,15 +71,24 @@ class _Scan(NamedTuple):
 
 
 def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
-    """Return whether a task has the group and the error that a filter asks for, if it does."""
-    has_group = selection.group in ("", task.group)
+    """Return whether a task has the group, the origin and the error that a filter asks for, if it does."""
+    has_group = selection.group in ("", task.group) and selection.origin in ("", task.origin)
     return has_group and selection.err in task.err and selection.error in ("", task.error)
+
+
+def filter_of(document: wire.TaskFilter, text: str = "") -> TaskFilter:
+    """Return a request's filter for a listing. Raises ``Refusal``."""
+    check_group(document.group)
+    return TaskFilter(document.group, document.err, document.error, document.origin, text)
 
 
 class Listing:
     """Reads the jobs that a filter selects, with the client's permissions."""
 
-    def __init__(self, call: Call, client: ServiceApi, selection: api.JobFilter) -> None:
+    def __init__(
+        self, call: Call, client: ServiceApi, selection: api.JobFilter, text: str = ""
+    ) -> None:
+        self._filter = filter_of(selection, text)
         self._call, self._client, self._selection = call, client, selection
         self.index = client.status().index
 
@@ -127,6 +137,7 @@ class Listing:
             cursor=position,
             limit=limit,
             omit_values=values is None,
+            **self._filter._asdict(),
         )
         while True:
             try:
@@ -136,10 +147,7 @@ class Listing:
                     raise
                 request.limit //= 2
             else:
-                tasks = [task for task in page.tasks if task.state in scan.states]
-                return [
-                    task for task in tasks if has_fields(task, self._selection)
-                ], page.next or ""
+                return [task for task in page.tasks if task.state in scan.states], page.next or ""
 
     async def _scans(self, passes: Sequence[States]) -> list[_Scan]:
         """Return the scans in their order, without those for which the counts of a queue show nothing."""
@@ -162,7 +170,6 @@ class Listing:
 
     async def _queues(self) -> list[Queue]:
         name, path = self._selection.queue, self._selection.path
-        check_group(self._selection.group)
         if name and path:
             raise Refusal("invalid", "at most one of queue and path can be given", field="path")
         if name:
@@ -207,7 +214,7 @@ async def jobs(
     call: Call, client: ServiceApi, document: api.JobsRequest, fmt: Format
 ) -> tuple[int, api.JobsReply]:
     """Return a page of the jobs that match a filter."""
-    listing = Listing(call, client, document)
+    listing = Listing(call, client, document, document.text)
     states = (document.state,) if document.state else _ALL_STATES
     cursor = Cursor.parse(document.cursor) if document.cursor else Cursor()
     values = None if document.omit_values else fmt

@@ -1,0 +1,109 @@
+"""Select tasks by their group, error and text, where they are stored. Pure.
+
+A text is searched in the stored JSON, because decoding a million values would take ten times as long. JSON can spell a
+text in several ways, so the search tries those of the common encoders.
+"""
+
+import json
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftq.wire.job_header import HEADER
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import key_of
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.tables.error_masks import mask_error
+from raftq_cluster.core.tables.queue import Task
+
+# A listing leaves longer values, and those on disk, to its caller, which can search them in a thread.
+MAX_SEARCHED_BYTES: Final = 64 << 10
+TASK_COST: Final = 1_000  # of examining a task. The unit is a searched byte, or about a nanosecond
+_MASK_COST: Final = 20_000
+_CHUNK_BYTES: Final = 1 << 20  # a thread releases the GIL between two chunks
+_HEADER_NAME: Final = f'"{HEADER}"'.encode()
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_RESPELLINGS: Final[tuple[Callable[[str], str], ...]] = (
+    lambda text: json.dumps(text, ensure_ascii=False)[1:-1],  # within a string
+    lambda text: text.replace('": ', '":').replace(", ", ","),  # as printed, but stored compactly
+    lambda text: "".join([it if it.isascii() else json.dumps(it)[1:-1] for it in text]),  # Python
+    lambda text: text.replace("/", "\\/"),  # PHP
+    lambda text: text.translate({ord(it): f"\\u{ord(it):04x}" for it in "<>&"}),  # Go
+)
+
+
+class TaskFilter(NamedTuple):
+    """The fields of ``wire.TaskFilter``. An empty one selects every task."""
+
+    group: str = ""
+    err: str = ""
+    error: str = ""
+    origin: str = ""
+    text: str = ""
+
+    def may_select(self, task: Task) -> bool:
+        """Return whether a task matches. With a ``text``, the caller must still check its row with :meth:`has_text`."""
+        shared = task.shared
+        group, err, error, origin, text = self
+        if (
+            (group and group != shared.group)
+            or (origin and origin != shared.origin)
+            or err not in shared.err
+            or (error and error != mask_error(first_line(shared.err)))
+        ):
+            return False
+        value = task.value
+        if not text or type(value) is not bytes or len(value) > MAX_SEARCHED_BYTES:
+            return True
+        return _has_text(text, task.id, key_of(shared.optional), value)
+
+    def has_text(self, row: TaskRow) -> bool:
+        """Return whether a task, whose value must be loaded, matches ``text``."""
+        return _has_text(self.text, row.id, key_of(row.optional), row.data)
+
+    def costs(self) -> tuple[int, int, int]:
+        """Return what :meth:`may_select` costs for a task, for each byte of its value, and for each of its error."""
+        per_task = TASK_COST + (_MASK_COST if self.error else 0)
+        return per_task, 2 * len(_spellings(self.text)) if self.text else 0, 1 if self.err else 0
+
+
+NO_FILTER: Final = TaskFilter()
+
+
+@lru_cache(maxsize=64)
+def _spellings(text: str) -> tuple[bytes, ...]:
+    texts = {text}
+    for respell in _RESPELLINGS:
+        texts |= set(map(respell, texts))
+    return tuple({it.encode().lower() for it in texts})
+
+
+def _has_text(text: str, id_: str, key: str, value: bytes) -> bool:
+    spellings = _spellings(text)
+    if text == id_ or (key and _contains(key.encode(), spellings)):
+        return True
+    if not _contains(value, spellings):
+        return False
+    if _HEADER_NAME not in value:
+        return True
+    try:
+        fields = _FIELDS.decode(value)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):  # it is no job
+        return True
+    fields.pop(HEADER, None)
+    return _contains(msgspec.json.encode(fields), spellings)
+
+
+def _contains(data: bytes, spellings: Iterable[bytes]) -> bool:
+    if len(data) > 2 * _CHUNK_BYTES:  # the chunks overlap by more than the longest spelling
+        starts = range(0, len(data), _CHUNK_BYTES)
+        return any(
+            _contains(data[it : it + _CHUNK_BYTES + MAX_SEARCHED_BYTES], spellings) for it in starts
+        )
+    data = data.lower()
+    for spelling in spellings:  # noqa: SIM110 - ``any`` would double the time of a search
+        if data.find(spelling) >= 0:
+            return True
+    return False

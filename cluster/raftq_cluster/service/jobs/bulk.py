@@ -1,0 +1,140 @@
+"""Carry out the verbs ``delete_tasks`` and ``move_tasks``, in the shard that has the queue.
+
+Each batch is a page of the queue's listing, and becomes one ordinary modification with the client's permissions. So
+dependents, parents, keys and the history are treated as for a single task. No task becomes a document on the way, which
+would take longer than its deletion (``scripts/bench backlog-tools``).
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from msgspec import UNSET
+
+from raftq.wire import jobs as api
+from raftq.wire.formats import Format
+from raftq.wire.names import is_done_queue
+from raftq_cluster.backends.api import FIRST_PAGE, UNKNOWN, TaskPage
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
+from raftq_cluster.core.field_types import WORKFLOW
+from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
+from raftq_cluster.core.tables.task_state import has_holder
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.jobs.listing import filter_of
+from raftq_cluster.service.names import check_claimant, check_queue
+from raftq_cluster.service.protocol.responses import checked
+from raftq_cluster.service.refusals import Refusal
+
+# The tasks of one modification, which takes about 10 ms.
+BATCH_DELETES: Final = 1_000
+BATCH_MOVES: Final = 250
+BATCHES: Final = 10  # of one request
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+
+
+async def delete_tasks(
+    client: ServiceApi, request: api.DeleteTasksRequest, _: Format
+) -> tuple[int, api.BulkReply]:
+    """Delete some batches of tasks. Raises ``Refusal``."""
+    options = op.DeleteOptions(force=True) if request.force else ()
+
+    def modify_of(rows: Sequence[TaskRow]) -> op.Modify:
+        deletes = [_new(op.Delete, (row.id, row.version, options)) for row in rows]
+        return op.Modify(op.MODIFY, (), request.claimant, (), (), deletes)
+
+    return await _Action(client, request, modify_of).run(BATCH_DELETES)
+
+
+async def move_tasks(
+    client: ServiceApi, request: api.MoveTasksRequest, _: Format
+) -> tuple[int, api.BulkReply]:
+    """Move some batches of tasks. Raises ``Refusal``."""
+    check_queue(request.to, "to")
+    if request.to == request.queue:
+        raise Refusal("invalid", "queue and to are the same", field="to")
+    options = op.ChangeOptions(force=True) if request.force else ()
+
+    def modify_of(rows: Sequence[TaskRow]) -> op.Modify:
+        # The error is cleared, because a move with an error counts as a failure.
+        changes = [op.Change(it.id, it.version, request.to, err="", options=options) for it in rows]
+        return op.Modify(op.MODIFY, (), request.claimant, (), changes)
+
+    return await _Action(client, request, modify_of).run(BATCH_MOVES)
+
+
+class _Action:
+    """One request. ``modify_of`` returns the modification that has one part for each of some tasks."""
+
+    def __init__(
+        self,
+        client: ServiceApi,
+        request: api.DeleteTasksRequest,
+        modify_of: Callable[[Sequence[TaskRow]], op.Modify],
+    ) -> None:
+        check_queue(request.queue, "queue")
+        check_claimant(request.claimant)
+        self._client, self._request, self._modify_of = client, request, modify_of
+        self._filter = filter_of(request)
+        self._index = 0
+
+    async def run(self, batch_tasks: int) -> tuple[int, api.BulkReply]:
+        request, limit = self._request, min(batch_tasks, self._client.limits.max_operations)
+        now_ms: int = (await self._client.read(queries.Time())).value
+        before, _, position = request.cursor.partition(":")
+        reply = api.BulkReply(count=0, workflows=0, before=int(before or request.before or now_ms))
+        position, query = position or FIRST_PAGE, queries.Tasks(request.queue, "", (), limit, True)
+        for _batch in range(BATCHES):
+            try:
+                position = await self._batch(
+                    TaskPage(query, position, "", self._filter), reply, now_ms
+                )
+            except Refusal as refusal:
+                if not reply.count or refusal.code == UNKNOWN:
+                    raise
+                break  # the client learns the count, and gets the error with its next request
+            if not position:
+                break
+        reply.next = f"{reply.before}:{position}" if position else UNSET
+        return self._index, reply
+
+    async def _batch(self, page: TaskPage, reply: api.BulkReply, now_ms: int) -> str:
+        """Change the tasks of one page, and count them in ``reply``. Return the position of the next page, or ""."""
+        # The read of the time has made this node's state current.
+        answer = await self._client.read(page, stale=True)
+        self._index, (rows, position), before = answer.index, answer.value, reply.before
+        rows = [
+            row
+            for row in rows
+            if row.modified <= before and not (row.at > now_ms and has_holder(row))
+        ]
+        count = len(rows)
+        if not (self._request.force or is_done_queue(page.query.queue)):
+            rows = [row for row in rows if row.kind != WORKFLOW]
+        skipped = count - len(rows)
+        reply.count += await (self._preview(rows) if self._request.dry_run else self._apply(rows))
+        reply.workflows += skipped
+        return str(position)
+
+    async def _preview(self, rows: list[TaskRow]) -> int:
+        """Return the number of tasks. Only the permissions remain to be checked, and one task shows them."""
+        if rows:
+            answer = await self._client.read(queries.DryRun(self._modify_of(rows[:1])), stale=True)
+            if not _is_conflict(answer.value):
+                checked(answer.value, answer.index, Modified)
+        return len(rows)
+
+    async def _apply(self, rows: list[TaskRow]) -> int:
+        """Change the tasks, except those that another client has changed meanwhile. Return their number."""
+        while rows:
+            outcome: Any
+            self._index, (outcome,) = await self._client.run([self._modify_of(rows)])
+            if not _is_conflict(outcome):
+                checked(outcome, self._index, Modified)
+                break
+            failed = {part.id for part in outcome.failed}
+            rows = [row for row in rows if row.id not in failed]
+        return len(rows)
+
+
+def _is_conflict(outcome: object) -> bool:
+    return isinstance(outcome, Refused) and outcome.code == "dependency"
