@@ -1195,7 +1195,7 @@ class AsyncClient:
         and by id for a job that is scheduled, has finished or was cancelled. Claimed tasks stay where they are.
 
         Pass up to 1,000 ids, or ``queue``, ``group``, ``err`` and ``error`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
-        instead. Each task is requeued on its own. With a filter, the count lacks up to 250 requeued tasks for each
+        instead. Each task is requeued on its own. With a filter, the count lacks up to 1,000 requeued tasks for each
         response that was lost, as in a failover.
 
         Raises:

@@ -91,6 +91,7 @@ _DEFAULTS: Final[tuple[Any, ...]] = tuple(OptionalFields())
 _POSITIONS: Final = {name: position for position, name in enumerate(OptionalFields._fields)}
 _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
+_CANCELLED: Final = OptionalFields._fields.index("cancelled")
 _MOVED_AT: Final = OptionalFields._fields.index("moved_at")
 _STARTED: Final = OptionalFields._fields.index("started")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
@@ -110,6 +111,11 @@ def headers_of(optional: Sequence[Any]) -> bytes:
 def key_of(optional: Sequence[Any]) -> str:
     """Return the key among the optional fields of a task; "" if it has none."""
     return optional[_KEY] if len(optional) > _KEY else ""
+
+
+def cancelled_of(optional: Sequence[Any]) -> str:
+    """Return ``cancelled`` among the optional fields of a task; "" if it has none."""
+    return optional[_CANCELLED] if len(optional) > _CANCELLED else ""
 
 
 def moved_at_of(optional: Sequence[Any]) -> int:
@@ -165,8 +171,10 @@ def expires_ms_of(optional: Sequence[Any]) -> int:
 
 def optional_bytes(optional: Sequence[Any]) -> int:
     """Return how much the optional fields of a task add to the size of the store: its headers, key and needs."""
-    need_bytes = NEED_BYTES * optional[_NEEDS].count(" ") if len(optional) > _NEEDS else 0
-    return len(headers_of(optional)) + len(key_of(optional)) + need_bytes
+    if len(optional) <= _NEEDS:
+        return len(headers_of(optional)) + len(key_of(optional))
+    need_bytes: int = NEED_BYTES * optional[_NEEDS].count(" ")
+    return len(optional[_HEADERS]) + len(optional[_KEY]) + need_bytes
 
 
 def with_fields(optional: Sequence[Any], **fields: Any) -> OptionalTuple:

@@ -221,8 +221,9 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
     index, rows, cursor = await _read_listing(service, document)
 
     def shows_value(row: TaskRow) -> bool:
-        size_bytes = len(row.value) + len(headers_of(row.optional))
-        return not document.omit_values and size_bytes <= document.max_value_bytes
+        if document.omit_values:
+            return False
+        return len(row.value) + len(headers_of(row.optional)) <= document.max_value_bytes
 
     check_listing([row for row in rows if shows_value(row)], service.limits)
     events, now_ms = service.events(), await _now_ms(service)

@@ -4,7 +4,6 @@ Two errors are the same if their first lines are equal after ``mask_error``. The
 exist, so it is the same on every node and after a restart, and snapshots do not contain it.
 """
 
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq_cluster.core.events import first_line
@@ -14,7 +13,9 @@ from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.sorted_list import SortedList
 
-_time_and_id: Final = attrgetter("modified", "id")
+
+def _time_and_id(task: Task) -> tuple[int, str]:
+    return task.work.modified or task.created, task.id  # ``Task.modified`` inlined
 
 
 class ErrorKey(NamedTuple):
@@ -70,4 +71,5 @@ class FailureTable:
 
 
 def _key_of(task: Task) -> ErrorKey:
-    return ErrorKey(task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))
+    fields = (task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))
+    return tuple.__new__(ErrorKey, fields)

@@ -1,7 +1,7 @@
 """Carry out the verbs ``cancel`` and ``requeue``: select tasks, and plan one modification for each (see ``rules``).
 
 The modifications succeed or fail independently. If a task has changed since it was read, for example by a renewal, it is
-read and planned again. With a filter, the modifications of a page are first tried as one, which costs half as much.
+read and planned again. With a filter, tasks that are alike are first tried together.
 
 A retry must not requeue a job that has failed again, nor cancel the next use of a key. Two things prevent that:
 
@@ -13,6 +13,7 @@ A retry must not requeue a job that has failed again, nor cancel the next use of
 """
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
@@ -42,7 +43,10 @@ from raftq_cluster.service.protocol.jobs import argument_jobs
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 MAX_TRIES: Final = 20  # for a task that keeps changing
-PAGE_TASKS: Final = 250  # few, because the journal of each workflow may have to be read
+PAGE_TASKS: Final = 1_000  # few, because the journal of each workflow may have to be read
+# So many tasks are submitted at once, which takes about 10 ms: in one modification, or in one for each.
+BATCH_TASKS: Final = 250
+_BATCH_STEPS: Final = 100
 _BATCH_BYTES: Final = 2**20  # of new values; a batch is submitted when it has them
 _KEY_BYTES: Final = 16
 _NO_TASK: Final = "-"  # stands for the id if no task has a key
@@ -133,9 +137,7 @@ class _Action(ABC):
         listing = Listing(self._call, self._client, request)
         tasks, following = await listing.page(passes, cursor, PAGE_TASKS)
         self._index = listing.index
-        await self._apply(
-            {task.id: task for task in tasks if not self._is_later(task, cursor.before)}
-        )
+        await self._apply_in_batches([it for it in tasks if not self._is_later(it, cursor.before)])
         results, next_ = list(self._results.values()), str(following) if following else UNSET
         return api.ActionReply(results=results, before=cursor.before, next=next_)
 
@@ -210,7 +212,7 @@ class _Action(ABC):
                 batch.append(step := await self._step(name, tasks[name]))
                 changes = step.plan.modification.changes if step.plan.modification else ()
                 size_bytes += sum([len(change.value or b"") for change in changes])
-                if size_bytes >= _BATCH_BYTES:
+                if size_bytes >= _BATCH_BYTES or len(batch) == _BATCH_STEPS:
                     conflicts += await self._submit(batch, attempt)
                     batch, size_bytes = [], 0
             conflicts += await self._submit(batch, attempt)
@@ -227,7 +229,6 @@ class _Action(ABC):
         has_keys = (
             self._request.idempotency_key and self._before is None and not self._request.dry_run
         )
-        steps = await self._submit_as_one(steps)
         sent = [step for step in steps if has_keys or step.plan.modification]
         if self._request.dry_run and self._is_filter:
             # Only the permissions remain to be checked, and one task of each queue shows them.
@@ -263,35 +264,37 @@ class _Action(ABC):
             raise next((error for error in errors if error.code == "outcome_unknown"), errors[0])
         return conflicts
 
-    async def _submit_as_one(self, steps: Sequence[_Step]) -> Sequence[_Step]:
-        """Try to change all tasks in one modification. Return the steps that remain: none, or all if it is refused."""
-        if self._request.dry_run or not self._is_filter:
-            return steps
-        plans = [step.plan.modification for step in steps if step.plan.modification]
-        # A held task is changed in its holder's name, and a workflow must be cancelled before its child.
-        if (
-            len(plans) < 2
-            or any(it.by for it in plans)
-            or any(it.task and it.task.parent for it in steps)
-        ):
-            return steps
-        changes = [change for plan in plans for change in plan.changes]
-        deletes = [delete for plan in plans for delete in plan.deletes]
-        if len(changes) + len(deletes) > self._client.limits.max_operations:
-            return steps
-        document = wire.ModifyRequest(claimant=plans[0].claimant, changes=changes, deletes=deletes)
-        operation = requests.modify_of(self._client, document, "json")
-        self._index, (outcome,) = await self._client.run([operation])
-        if isinstance(outcome, Refused):
-            return steps
-        changed = {row.id: row for row in responses.checked(outcome, self._index, Modified).changed}
-        for step in steps:
-            result = step.plan.result
-            if step.task and step.task.kind == "workflow" and result.id in changed:
-                after = responses.task_document(changed[result.id], "json", with_value=False)
-                result = self._result(step, after)
-            self._results[step.name] = result
-        return ()
+    async def _apply_in_batches(self, tasks: Sequence[wire.Task]) -> None:
+        """Like :meth:`_apply`, but change the tasks that are alike together, which costs a fraction."""
+        alike = defaultdict[object, list[wire.Task]](list)
+        for task in tasks:
+            alike[rules.likeness(task)].append(task)
+        # The others come first, because they can depend on these.
+        await self._apply({task.id: task for task in alike.pop(None, ())})
+        size = min(BATCH_TASKS, self._client.limits.max_operations)
+        for batch in [it[at : at + size] for it in alike.values() for at in range(0, len(it), size)]:
+            if not await self._apply_one_plan(batch):
+                await self._apply({task.id: task for task in batch})
+
+    async def _apply_one_plan(self, tasks: Sequence[wire.Task]) -> bool:
+        """Apply the plan for the first task to all, in one modification. Return False if that has changed nothing."""
+        step = await self._step(tasks[0].id, tasks[0])
+        if step.plan.modification is None:
+            return False
+        if self._request.dry_run:
+            if isinstance(await self._dry_run(step), Refusal):
+                return False
+        else:
+            one = self._operation_of(step, "")
+            changes, deletes = _for_each(one.changes, tasks), _for_each(one.deletes, tasks)
+            operation = one._replace(changes=changes, deletes=deletes)
+            self._index, (outcome,) = await self._client.run([operation])
+            if isinstance(outcome, Refused):
+                return False
+            responses.checked(outcome, self._index, Modified)
+        name = step.plan.result.outcome
+        self._results |= {task.id: api.ActionResult(id=task.id, outcome=name) for task in tasks}
+        return True
 
     def _key_of(self, step: _Step, attempt: int) -> str:
         """The first key is the request's own, so that a client can delete it, and its reuse is noticed."""
@@ -329,6 +332,16 @@ class _Action(ABC):
         except Refusal as refusal:
             return refusal
         return reply
+
+
+def _for_each(parts: Sequence[Any], tasks: Sequence[wire.Task]) -> list[Any]:
+    """Return copies of changes or deletes, with the id and the version of each task."""
+    patterns = [(type(part), part[2:]) for part in parts]
+    return [
+        tuple.__new__(type_, (task.id, task.version, *rest))
+        for type_, rest in patterns
+        for task in tasks
+    ]
 
 
 def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:

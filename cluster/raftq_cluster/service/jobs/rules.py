@@ -53,6 +53,14 @@ def function_of(task: wire.Task) -> str:
     return work_queue_of(task.queue, task.origin)
 
 
+def likeness(task: wire.Task) -> object:
+    """Return the fields on which a plan for the task depends. Return None if it also depends on other data or tasks."""
+    if task.claimant or task.after or task.parent or task.cancelled or task.kind == "workflow":
+        return None
+    has_users = bool(task.key or task.after_needs)
+    return task.queue, task.origin, task.kind, task.state, task.reason_code, has_users
+
+
 def _acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
     """Return an empty modification that may change a task even if it is held, and never counts as its holder's."""
     if not task.claimant:
