@@ -88,6 +88,7 @@ _NOT_SHARED: Final = """
     backends.postgres.log_connection MAX_ROWS MAX_BYTES
     backends.postgres.snapshots MAX_PART_BYTES
     backends.postgres.values MAX_BYTES MAX_VALUES
+    backends.task_filter MAX_SEARCHED_BYTES
     backends.values.source MAX_DAMAGED
     core.large_table MAX_DICT_ITEMS
     backends.state_import MAX_IN_FLIGHT

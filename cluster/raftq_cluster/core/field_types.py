@@ -92,6 +92,8 @@ _POSITIONS: Final = {name: position for position, name in enumerate(OptionalFiel
 _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
 _CANCELLED: Final = OptionalFields._fields.index("cancelled")
+_KEEP_MS: Final = OptionalFields._fields.index("keep_ms")
+_REPLACED: Final = OptionalFields._fields.index("replaced")
 _MOVED_AT: Final = OptionalFields._fields.index("moved_at")
 _STARTED: Final = OptionalFields._fields.index("started")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
@@ -116,6 +118,16 @@ def key_of(optional: Sequence[Any]) -> str:
 def cancelled_of(optional: Sequence[Any]) -> str:
     """Return ``cancelled`` among the optional fields of a task; "" if it has none."""
     return optional[_CANCELLED] if len(optional) > _CANCELLED else ""
+
+
+def is_replaced(optional: Sequence[Any]) -> bool:
+    """Return ``replaced`` among the optional fields of a task."""
+    return len(optional) > _REPLACED and bool(optional[_REPLACED])
+
+
+def keep_ms_of(optional: Sequence[Any]) -> int:
+    """Return ``keep_ms`` among the optional fields of a task; 0 if it has none."""
+    return optional[_KEEP_MS] if len(optional) > _KEEP_MS else 0
 
 
 def moved_at_of(optional: Sequence[Any]) -> int:

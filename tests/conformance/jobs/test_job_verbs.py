@@ -5,17 +5,19 @@ from typing import Any, NamedTuple
 
 import pytest
 import pytest_asyncio
-from msgspec import convert
+from msgspec import Raw, convert
 from msgspec.structs import astuple
 from tests.support.in_process import node as nodes
 from tests.support.in_process.shard_pair import client_of, joined_shards
 
 from raftq import AsyncClient, Insert, InvalidRequest
+from raftq.wire import documents as wire
 from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.backends import task_pages
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.service.access.authorization import AuthorizedService
-from raftq_cluster.service.jobs import actions, listing
+from raftq_cluster.service.jobs import actions, bulk, listing
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
 
@@ -273,3 +275,107 @@ async def test_action_rejects_invalid_selection(shop, verb, fields):
     with pytest.raises(Refusal) as caught:
         await ask(shop.service, verb, **fields)
     assert caught.value.code == "invalid"
+
+
+async def found_ids(shop: Shop, **selection: Any) -> list[str]:
+    ids, cursor = [], ""
+    while True:
+        page = await shop.client.jobs("/shop", cursor, omit_values=True, **selection)
+        ids += [task.id for task in page.tasks]
+        if not (cursor := page.next):
+            return ids
+
+
+@on_each_store
+async def test_jobs_finds_text_in_any_spelling_and_in_large_values(shop, monkeypatch):
+    monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 2)
+    padding = "x" * 200_000  # a node keeps such a value on disk
+    values = {
+        "compact": '{"to":"Zoë/<a>"}',
+        "python": r'{"to": "Zo\u00eb/<a>"}',
+        "php": r'{"to":"Zo\u00EB\/<a>"}',
+        "go": r'{"to":"Zoë/\u003ca\u003e"}',
+        "large": f'{{"pad":"{padding}","to":"Zoë/<a>"}}',
+        "other": f'{{"pad":"{padding}","to":"Ada"}}',
+        "header": '{"#":{"progress":{"to":"Zoë/<a>"}},"say":"a \\"b\\"\\n"}',
+    }
+    inserts = [
+        wire.Insert(queue=MAIL, id=id_, key=f"key-{id_}", value=Raw(value.encode()))
+        for id_, value in values.items()
+    ]
+    await call(shop.service, VERBS["modify"], wire.ModifyRequest(inserts=inserts), "json")
+    assert await found_ids(shop, text='"to": "zoë/<A>"') == list(values)[:5]
+    assert await found_ids(shop, text='a "b"\n') == ["header"]
+    assert await found_ids(shop, text="KEY-ph") == await found_ids(shop, text="php") == ["php"]
+
+
+@on_each_store
+async def test_delete_tasks_spares_claimed_and_later_tasks_and_workflows(shop, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_DELETES", 2)
+    monkeypatch.setattr(bulk, "BATCHES", 2)
+    await shop.add("held")
+    await shop.client.claim(MAIL)
+    await shop.client.put_many([Insert(MAIL, {}, id="flow", kind="workflow")])
+    await shop.add(*"abcde", group="acme")
+    await shop.add("keyed", key="k")
+    await shop.add("needs", queue="/shop/z", after=["a"], after_needs="success")
+    preview = await ask(shop.service, "delete_tasks", queue=MAIL, group="acme", dry_run=True)
+    first = await ask(shop.service, "delete_tasks", queue=MAIL)
+    assert (preview.count, first.count, first.workflows) == (4, 2, 1)
+    shop.clock.now_ms += 1
+    await shop.add("later")
+    cursor = first.next
+    while cursor:
+        cursor = (await ask(shop.service, "delete_tasks", queue=MAIL, cursor=cursor)).next
+    assert {task.id for task in await shop.client.tasks(MAIL)} == {"held", "flow", "later"}
+    assert await shop.states("needs") == ["cancelled"]
+    await shop.add("again", key="k")
+    assert await shop.client.delete_tasks(MAIL, force=True) == 3
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields"), [("delete_tasks", {}), ("move_tasks", {"to": "/shop/b"}), ("cancel", {})]
+)
+async def test_bulk_action_goes_on_when_a_task_is_claimed_meanwhile(
+    shop, monkeypatch, verb, fields
+):
+    await shop.add(*"abc")
+    run, claimed = shop.service.run, []
+
+    async def claim_and_run(operations):
+        if type(operations[0]).__name__ == "Modify" and not claimed:
+            claimed.extend(await shop.client.claim(MAIL))
+        return await run(operations)
+
+    monkeypatch.setattr(shop.service, "run", claim_and_run)
+    reply = await ask(shop.service, verb, queue=MAIL, **fields)
+    assert [task.id for task in await shop.client.tasks(MAIL)] == [claimed[0].id]
+    assert reply.counts == {"cancelled": 3} if verb == "cancel" else reply.count == 2
+
+
+async def test_move_tasks_tells_its_count_before_an_error(shop, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_MOVES", 1)
+    await shop.add(*"abc")
+    run, left = shop.service.run, [1, 2]
+
+    async def run_twice(operations):
+        return await run(operations) if left and left.pop() else (0, [NotDone("unavailable", "")])
+
+    monkeypatch.setattr(shop.service, "run", run_twice)
+    reply = await ask(shop.service, "move_tasks", queue=MAIL, to="/shop/b")
+    assert reply.count == 2
+    with pytest.raises(Refusal):
+        await ask(shop.service, "move_tasks", queue=MAIL, to="/shop/b", cursor=reply.next)
+
+
+async def test_move_tasks_refuses_a_queue_in_another_shard():
+    async with joined_shards(mail="mail") as shards:
+        with pytest.raises(Refusal, match="one request changes one shard"):
+            await ask(shards["mail"], "move_tasks", queue="/mail/a", to="/other/a")
+
+
+async def test_cancel_counts_all_results_and_lists_only_some(shop):
+    await shop.add(*"abc")
+    await shop.client.put_many([Insert(MAIL, {}, id="flow", kind="workflow")])
+    reply = await ask(shop.service, "cancel", queue=MAIL, max_results=1)
+    assert (len(reply.results), reply.counts) == (1, {"cancelled": 4})

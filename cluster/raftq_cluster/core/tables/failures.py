@@ -4,7 +4,7 @@ Two errors are the same if their first lines are equal after ``mask_error``. The
 exist, so it is the same on every node and after a restart, and snapshots do not contain it.
 """
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import owes_outcome

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import Role, gc_after_ms, is_sqs_queue, role_of
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import OptionalFields, batch_of, is_suspended, moved_at_of
+from raftq_cluster.core.field_types import OptionalFields, batch_of, cancelled_of, is_suspended, moved_at_of
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.groups import Group, GroupedReady, due_ms
@@ -116,7 +116,7 @@ class Task(Item):
 
     def is_cancelled(self) -> bool:
         """Return whether the task is cancelled. It may still be held."""
-        return OptionalFields(*self.shared.optional).cancelled != ""
+        return cancelled_of(self.shared.optional) != ""
 
     def is_dead_lettered(self) -> bool:
         """Return whether the task is in a dead-letter queue, which can have any name."""

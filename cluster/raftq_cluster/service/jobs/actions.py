@@ -45,7 +45,7 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 MAX_TRIES: Final = 20  # for a task that keeps changing
 PAGE_TASKS: Final = 1_000  # few, because the journal of each workflow may have to be read
 # So many tasks are submitted at once, which takes about 10 ms: in one modification, or in one for each.
-BATCH_TASKS: Final = 250
+BATCH_TASKS: Final = 200
 _BATCH_STEPS: Final = 100
 _BATCH_BYTES: Final = 2**20  # of new values; a batch is submitted when it has them
 _KEY_BYTES: Final = 16
@@ -272,7 +272,9 @@ class _Action(ABC):
         # The others come first, because they can depend on these.
         await self._apply({task.id: task for task in alike.pop(None, ())})
         size = min(BATCH_TASKS, self._client.limits.max_operations)
-        for batch in [it[at : at + size] for it in alike.values() for at in range(0, len(it), size)]:
+        for batch in [
+            it[at : at + size] for it in alike.values() for at in range(0, len(it), size)
+        ]:
             if not await self._apply_one_plan(batch):
                 await self._apply({task.id: task for task in batch})
 

@@ -27,7 +27,7 @@ from raftq_cluster.service.refusals import Refusal
 
 # The tasks of one modification, which takes about 10 ms.
 BATCH_DELETES: Final = 1_000
-BATCH_MOVES: Final = 250
+BATCH_MOVES: Final = 200
 BATCHES: Final = 10  # of one request
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -80,8 +80,9 @@ class _Action:
     async def run(self, batch_tasks: int) -> tuple[int, api.BulkReply]:
         request, limit = self._request, min(batch_tasks, self._client.limits.max_operations)
         now_ms: int = (await self._client.read(queries.Time())).value
+        before_ms = now_ms if request.before is UNSET else request.before
         before, _, position = request.cursor.partition(":")
-        reply = api.BulkReply(count=0, workflows=0, before=int(before or request.before or now_ms))
+        reply = api.BulkReply(count=0, workflows=0, before=int(before or before_ms))
         position, query = position or FIRST_PAGE, queries.Tasks(request.queue, "", (), limit, True)
         for _batch in range(BATCHES):
             try:
