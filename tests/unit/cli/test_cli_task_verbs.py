@@ -9,7 +9,7 @@ from tests.support.client.recording_client import RecordingClient
 from raftq.client.bulk import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from raftq.errors import DependencyError, InvalidRequest, Overloaded
 from raftq.model.tasks import Delete, Insert, Modified, Renewed, Target
-from raftq.wire.documents import FailedPart, Lost
+from raftq.wire.documents import Lost
 from raftq.wire.formats import encode
 
 
