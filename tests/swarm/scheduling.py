@@ -180,7 +180,8 @@ class SchedulingModel:
         now_ms = self._machine.now_ms
         if not queue.has_overdue_task(now_ms):
             return tasks
-        if queue.order != "random" or queue.groups is not None or queue.by_age is not None:
+        has_indexes = queue.groups is not None or queue.by_age is not None
+        if queue.order != "random" or has_indexes or queue.batch_size > 1:
             return []
         overdue = queue.deadlines.due(now_ms, len(tasks)) if queue.deadlines is not None else []
         return [it for it in tasks if it.pos == len(queue.ready) - 1 and it.id not in overdue]

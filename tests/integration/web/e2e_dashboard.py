@@ -182,15 +182,6 @@ def test_failed_page_requeues_all_tasks_of_error_after_one_confirmation(shop: Sh
     for _ in range(12):
         shop.failed_task("/shop/ship")
     page = shop.open("failed.html")
-
-    def empty_first_page(route: Route) -> None:
-        """Let the queue be so long that none of these tasks is on its first page."""
-        if "cursor=next" in route.request.url:
-            route.continue_(url=route.request.url.replace("cursor=next", "cursor=0"))
-        else:
-            route.fulfill(json={"tasks": [], "next": "next"}, headers={"X-Raftq-Index": "1"})
-
-    page.route("**/v1/tasks?queue=*", empty_first_page)
     page.locator("tr", has_text="/shop/ship").get_by_role("checkbox").check()
     page.get_by_role("button", name="Requeue", exact=True).click()
     dialog = page.get_by_role("dialog")
@@ -202,6 +193,25 @@ def test_failed_page_requeues_all_tasks_of_error_after_one_confirmation(shop: Sh
     expect(page.get_by_role("status").last).to_contain_text("12 tasks requeued")
     (stats,) = shop.client.queues(exact="/shop/ship")
     assert stats.ready == 12
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_queue_page_finds_tasks_by_value_and_error_and_requeues_ten_first(shop: Shop) -> None:
+    for number in range(60):
+        shop.failed_task("/shop/many", f"OSError: Port {number} is closed")
+    shop.client.put("/shop/many/err", {"to": "Ada@example.org"})
+    page = shop.open("queue.html?name=/shop/many&state=failed")
+    rows = page.get_by_label("Tasks", exact=True).locator("tbody tr")
+    for text, count in ("Port 5", 11), ("ada@", 1):
+        page.get_by_label("Filter tasks").fill(text)
+        expect(rows).to_have_count(count)
+    page.get_by_role("button", name="Requeue 61").click()
+    page.get_by_role("dialog").get_by_role("button", name="Requeue 61 tasks").click()
+    expect(page.locator("rq-progress")).to_contain_text("0 of 10 completed")
+    shop.client.delete(*shop.client.claim("/shop/many", limit=99))
+    expect(page.locator("rq-progress")).to_contain_text("61 tasks requeued")
+    assert shop.client.delete_tasks("/shop/many") == 51
     page.context.close()
     assert shop.errors == []
 

@@ -7,6 +7,7 @@ from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.task_table import (
     TaskTable,
     change,
+    change_settings,
     claim,
     configure,
     modify,
@@ -182,13 +183,16 @@ def test_claim_in_random_order_takes_new_tasks_while_others_expire(
     assert table.machine.is_behind()
 
 
-def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> None:
+@pytest.mark.parametrize("setting", [{"order": "fifo"}, {"batch_size": 2}])
+def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet(
+    setting: dict[str, Any],
+) -> None:
     table = TaskTable()
     table.do(
         modify(inserts=[op.Insert("/a", str(number), optional=SOON) for number in range(1_300)])
     )
     table.insert("/a", "fresh")
-    table.configure("/a", order="fifo")
+    table.do(change_settings("/a", **setting))
     table.now_ms += 1_000
     assert table.claim("/a", limit=1_000) == ()
     assert table.claim("/a") == ()

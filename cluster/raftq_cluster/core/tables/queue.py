@@ -17,7 +17,13 @@ from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import Role, gc_after_ms, is_sqs_queue, role_of
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import OptionalFields, batch_of, cancelled_of, is_suspended, moved_at_of
+from raftq_cluster.core.field_types import (
+    OptionalFields,
+    batch_of,
+    cancelled_of,
+    is_suspended,
+    moved_at_of,
+)
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.groups import Group, GroupedReady, due_ms
@@ -627,11 +633,10 @@ class Queue(Owner):
         return deadline_ms is not None and deadline_ms <= now_ms
 
     def _last_ready(self, count: int) -> list[Task]:
-        """Return the end of the ready list, the last task first, if a claim may take any task. Otherwise return none."""
+        """Return the end of the ready list, the last task first, if a claim may take any single task. Otherwise return none."""
         ready = self.ready
-        if self.order != RANDOM or self.by_age is not None or not isinstance(ready, ReadyTasks):
-            return []
-        return ready.last(count)
+        is_plain = self.order == RANDOM and self.by_age is None and self.batch_size == 1
+        return ready.last(count) if is_plain and isinstance(ready, ReadyTasks) else []
 
     def overdue_tasks_at_end(self, now_ms: int, limit: int) -> list[Task]:
         """Return up to ``limit`` overdue tasks from the end of the ready list, the last first.
@@ -647,7 +652,7 @@ class Queue(Owner):
         """Return how many tasks can be claimed now. Every claim calls this method first.
 
         While the queue has overdue tasks that ``handlers/expiry`` has not removed yet, only its last ready task can be
-        claimed: unless that is overdue too, or an order or the turns of groups might select another.
+        claimed: unless that is overdue too, or an order, groups or batches might select others.
         """
         if self.paused or self.is_snoozed:
             return 0

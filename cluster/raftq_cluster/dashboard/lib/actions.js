@@ -1,8 +1,6 @@
 // The node's verbs `cancel`, `requeue`, `rerun` and `trigger_schedule`, which have all the rules. The first two return a result for each id.
 import { change, claimant } from './api.js'
 
-export const MAX_IDS = 250 // per request; the node may read the journal of each
-
 const act = (path) => async (ids, options = {}) =>
   (await change('POST', path, { ids, claimant: claimant.name, ...options })).results
 

@@ -23,7 +23,7 @@ import { Page } from '../lib/page.js'
 
 const ROWS = 50
 const GROUPS = 10
-const SEARCHED = 500 // tasks per search request, with their values
+const MAX_TEXT = 256 // characters that a node searches for
 
 const first = (text) => {
   const { type, message } = parseError(text)
@@ -64,19 +64,23 @@ const STATES = {
 // These two tabs show where tasks are stored. A failed child of a workflow is kept, and not dead-lettered.
 const labelOf = (tab) => ({ failed: 'dead-lettered', ended: 'kept' }[tab] ?? tab)
 
-const has = (query) => (task) =>
-  [task.id, task.key, task.err, valuePreview(task), JSON.stringify(task.value)].join('\n').toLowerCase().includes(query)
-
-// The first tasks, or the first that match the search text.
-async function listOf(of, query) {
-  if (!query) return (await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: ROWS }, { isExact: true })).tasks
+// The node searches, and a page can be empty without being the last one.
+async function matching(query) {
   const found = []
   for (let cursor = '0'; cursor && found.length < ROWS;) {
-    const page = await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: SEARCHED, cursor }, { isExact: true })
-    found.push(...page.tasks.filter(has(query)))
+    const page = await read('/v1/tasks', { ...query, ...SHORT_VALUES, limit: ROWS, cursor }, { isExact: true })
+    found.push(...page.tasks)
     cursor = page.next
   }
-  return found.slice(0, ROWS)
+  return found
+}
+
+// The first tasks, or the first that have the search text, as `raftq jobs --text` or `--err` would find it.
+async function listOf(of, query) {
+  if (!query) return (await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: ROWS }, { isExact: true })).tasks
+  const text = query.slice(0, MAX_TEXT)
+  const found = (await Promise.all([matching({ ...of, text }), matching({ ...of, err: text })])).flat()
+  return [...new Map(found.map((task) => [task.id, task])).values()].slice(0, ROWS)
 }
 
 // Why the queue's first task is waiting. Ready tasks are listed first.
@@ -143,7 +147,7 @@ class Queue extends Page {
   name = baseQueue(this.params.get('name') ?? '')
   failures = { queue: deadLetterQueue(this.name), origin: this.name }
 
-  onSearch(query) {
+  onSearch(_lowerCase, query) {
     this.query = query
     this.refresh()
   }
