@@ -234,7 +234,7 @@ class NewJobReply(TopLevelReply, kw_only=True):
     queue: str
 
 
-class DeleteTasksRequest(TaskFilter):
+class DeleteTasksRequest(TaskFilter, kw_only=True):
     """Delete the unclaimed tasks of one queue that match a filter, page by page. This needs ``read`` and ``delete``.
 
     The filter is as in a list of jobs. Tasks that were inserted or changed after ``before`` are left alone; the default is
@@ -242,7 +242,7 @@ class DeleteTasksRequest(TaskFilter):
     would not run. A page that is retried does not count the tasks that it has already deleted.
     """
 
-    queue: QueueName = ""
+    queue: QueueName
     before: TimeMs | UnsetType = UNSET
     force: bool = False
     claimant: Claimant = ANONYMOUS
@@ -250,13 +250,13 @@ class DeleteTasksRequest(TaskFilter):
     cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[0-9]{1,18}(-[0-9]{1,18}){0,2})?\Z")] = ""
 
 
-class MoveTasksRequest(DeleteTasksRequest):
+class MoveTasksRequest(DeleteTasksRequest, kw_only=True):
     """Move the unclaimed tasks of one queue to the queue ``to``, on which this needs ``insert``.
 
     They are selected as for a deletion. Each keeps its id, value, priority and arrival time, but loses its last error.
     """
 
-    to: QueueName = ""
+    to: QueueName
 
 
 class BulkReply(TopLevelReply, kw_only=True):

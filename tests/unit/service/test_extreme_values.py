@@ -93,6 +93,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         **dict.fromkeys(claimants, "worker"),
         **dict.fromkeys(("version", "step", "number", "claims"), 1),
         **dict.fromkeys(("CancelRequest.queue", "RequeueRequest.queue"), queue),
+        "MoveTasksRequest.to": f"{queue}/moved",
         "queues": [queue],
         "after": [id_],
         "namespace": namespace,

@@ -329,13 +329,18 @@ EXAMPLES: Final[dict[str, Example]] = {
     ),
     "cancel": Example(
         {"queue": "/shop/order", "key": "7"},
-        {"results": [{"id": _ID, "outcome": "cancelled"}], "counts": {"cancelled": 1}},
+        {
+            "results": [{"id": _ID, "outcome": "cancelled"}],
+            "counts": {"cancelled": 1},
+            "needs_fork": 0,
+        },
     ),
     "requeue": Example(
         {"path": "/mail", "err": "Connection refused"},
         {
             "results": [{"id": _ID, "outcome": "requeued"}],
             "counts": {"requeued": 1},
+            "needs_fork": 0,
             "before": _NOW_MS,
         },
     ),
