@@ -74,8 +74,10 @@ class Backlog:
         return sum(queue[state] for queue in self.call("queues", exact=[QUEUE])["queues"])
 
     def stall(self, name: str, log_start: int) -> dict[str, Any]:
-        worked_ms = map(int, WORKED.findall(self.node.logs()[log_start:]))
-        return figure(f"{name}: longest stall", max(worked_ms, default=10), "ms")
+        worked_ms = sorted(map(int, WORKED.findall(self.node.logs()[log_start:])), reverse=True)
+        # If a virtual machine stalls, that counts as CPU time too.
+        note = f"the longest five: {worked_ms[:5]}"
+        return figure(f"{name}: longest stall", max([*worked_ms, 10]), "ms") | {"note": note}
 
     def command(self, name: str, *words: str, lines: int = 0, per: int = 0) -> Figures:
         """Measure a command, which must print so many ``lines``. With ``per``, the time is that for one of so many jobs."""

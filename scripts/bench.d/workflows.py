@@ -1,29 +1,28 @@
-"""Compare a ten-step workflow in raftq, DBOS and Temporal: steps per second, with one caller and with 50.
+"""Compare workflows in raftq, DBOS and Restate: ten steps, an update, and a fan-out of 1,000 children.
 Also measure the bytes that raftq writes for a step in a long workflow.
 
 usage: workflows.py [--rounds N] [--seconds S]
 
-raftq has one node and DBOS has a PostgreSQL; both sync before each response. Temporal has its dev server with a file,
-which is not its server for production. The first call installs the libraries, and Temporal's server with
-``micromamba``.
+raftq and Restate have one node, and DBOS has a PostgreSQL; all sync before each response. The first call installs the
+libraries, and Restate's server with ``npm``.
 """
 
 import argparse
 import json
-import statistics
+import os
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from comparison import Quantity, compare, python_with
 from tests.support.postgres.server import PostgresServer
 
 import raftq
@@ -33,94 +32,85 @@ from raftq.testing import InMemoryApp
 from raftq.wire.formats import encode
 
 HERE = Path(__file__).resolve().parent
-ENVIRONMENT = HERE.parents[1] / ".venv" / "step-peers"
-TEMPORAL = HERE.parents[1] / ".venv" / "temporal"
-PACKAGES = ("dbos==3.9.0", "temporalio==1.38.0")
-CALLERS = (1, 50)
-KINDS = {
-    "raftq": ("async def", "def"),
-    "DBOS": ("async def", "def"),
-    "Temporal": ("local activities", "activities"),
-}
+PACKAGES = ("dbos==3.9.0", "restate-sdk==1.2.0", "granian", "aiohttp", "uvloop")
+RESTATE = "@restatedev/restate-server@1.7.12"
+RESTATE_FOLDER = Path(sys.prefix) / "restate"
+QUANTITIES = (  # in the order in which ``workflow_library.py`` prints them
+    Quantity("ten steps, one at a time", "workflows/s"),
+    Quantity("ten steps, 50 at a time", "workflows/s"),
+    Quantity("an update", "ms"),
+    Quantity("a fan-out of 1,000", "ms"),
+)
 PROGRAM_S = 300.0
 LONG_STEPS = 100
 OLD_BYTES = 53_495  # a step at commit 45d30bb3, which wrote all earlier results again each time
-Figures: TypeAlias = list[float]  # steps/s, and microseconds of CPU time a step
 
 
 @contextmanager
-def node(folder: Path) -> Iterator[str]:
+def node(folder: Path) -> Iterator[list[str]]:
     with LocalCluster(folder / "data", 1) as cluster:
-        yield cluster.text_url()
+        yield [cluster.text_url()]
 
 
 @contextmanager
-def postgres(_folder: Path) -> Iterator[str]:
+def postgres(_folder: Path) -> Iterator[list[str]]:
     server = PostgresServer({"shared_buffers": "256MB", "synchronous_commit": "on"})
     try:
-        yield server.start().dsn
+        yield [server.start().dsn]
     finally:
         server.remove()
 
 
 @contextmanager
-def temporal(folder: Path) -> Iterator[str]:
-    program, (port,) = str(TEMPORAL / "bin" / "temporal"), free_ports(1)
-    start = f"server start-dev --headless --ip 127.0.0.1 --port {port} --db-filename temporal.db"
-    # The namespace can be described before the services have loaded it.
-    ask = [program, *f"workflow list -n default --address 127.0.0.1:{port}".split()]
-    server = subprocess.Popen([program, *start.split()], cwd=folder, stdout=subprocess.DEVNULL)
+def restate(folder: Path) -> Iterator[list[str]]:
+    """Yield the URLs of Restate's ingress and of its admin API, and a port for the worker."""
+    if not RESTATE_FOLDER.exists():
+        install = [
+            "npm",
+            "install",
+            "--silent",
+            "--ignore-scripts",
+            "--prefix",
+            str(RESTATE_FOLDER),
+        ]
+        subprocess.run([*install, RESTATE], check=True, stdout=sys.stderr)
+    program = next(RESTATE_FOLDER.glob("node_modules/@restatedev/*/bin/restate-server"))
+    own, ingress, admin, worker = free_ports(4)
+    settings = {
+        "RESTATE_DISABLE_TELEMETRY": "true",
+        "RESTATE_BIND_IP": "127.0.0.1",
+        "RESTATE_ADVERTISED_HOST": "127.0.0.1",
+        "RESTATE_BIND_ADDRESS": f"127.0.0.1:{own}",
+        "RESTATE_INGRESS__BIND_ADDRESS": f"127.0.0.1:{ingress}",
+        "RESTATE_ADMIN__BIND_ADDRESS": f"127.0.0.1:{admin}",
+    }
+    server = subprocess.Popen(
+        [program],
+        cwd=folder,
+        env=os.environ | settings,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     try:
-        while subprocess.run(ask, capture_output=True, check=False).returncode:
-            if server.poll() is not None:
-                raise SystemExit("Temporal's server has ended")
-            time.sleep(0.2)
-        yield f"127.0.0.1:{port}"
+        yield [f"http://127.0.0.1:{ingress}", f"http://127.0.0.1:{admin}", str(worker)]
     finally:
         server.kill()
         server.wait()
 
 
-def measure(seconds: float) -> Iterator[tuple[tuple[int, str], Figures]]:
-    """Measure each library once, while only its own server runs. Returns the callers, the name, and the figures."""
-    for library, server in (("raftq", node), ("DBOS", postgres), ("Temporal", temporal)):
-        python = sys.executable if library == "raftq" else ENVIRONMENT / "bin" / "python"
-        with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name, server(Path(name)) as url:
-            for kind in KINDS[library]:
-                words = (python, HERE / "ten_steps.py", library, kind, url, seconds, *CALLERS)
-                said = subprocess.check_output([*map(str, words)], cwd=name, timeout=PROGRAM_S)
-                for callers, each in zip(CALLERS, json.loads(said.splitlines()[-1]), strict=True):
-                    yield (callers, f"{library}, {kind}"), each
+PEERS = {"DBOS": postgres, "Restate": restate}
 
 
-def install() -> None:
-    subprocess.run(
-        [HERE.parent / "lib" / "install-conda", TEMPORAL, "temporalio-cli=1.7"], check=True
-    )
-    if not (ENVIRONMENT / "bin" / "dbos").exists():
-        subprocess.run([sys.executable, "-m", "venv", "--clear", ENVIRONMENT], check=True)
-        pip = [str(ENVIRONMENT / "bin" / "python"), "-m", "pip", "install", "--quiet", *PACKAGES]
-        subprocess.run(pip, check=True, stdout=sys.stderr)
-
-
-def rows(rounds: list[dict[tuple[int, str], Figures]], callers: int) -> Iterator[dict[str, Any]]:
-    """Return the rows for one number of callers. Those of raftq compare it with the fastest of the others."""
-    rates, cpu_us = (
-        {
-            name: statistics.median(measured[callers, name][figure] for measured in rounds)
-            for _, name in rounds[0]
-        }
-        for figure in range(2)
-    )
-    best = max((name for name in rates if not name.startswith("raftq")), key=rates.__getitem__)
-    for name, rate in rates.items():
-        ratio = f"{rate / rates[best]:.1f} times {best}; " if name.startswith("raftq") else ""
-        yield {
-            "name": f"steps, {callers} at a time: {name}",
-            "value": rate,
-            "unit": "steps/s",
-            "note": f"{ratio}{cpu_us[name]:.0f} us of CPU a step in callers and worker",
-        }
+def measure(library: str, seconds: float) -> dict[Quantity, float]:
+    """Measure a library once, while only its own server runs."""
+    python = python_with("workflow-peers", PACKAGES) if library in PEERS else sys.executable
+    with (
+        tempfile.TemporaryDirectory(prefix="raftq-bench-") as name,
+        PEERS.get(library, node)(Path(name)) as addresses,
+    ):
+        words = [python, str(HERE / "workflow_library.py"), library, str(seconds), *addresses]
+        said = subprocess.check_output(words, cwd=name, timeout=PROGRAM_S)
+    return dict(zip(QUANTITIES, json.loads(said.splitlines()[-1]), strict=True))
 
 
 async def kilobyte() -> str:
@@ -156,9 +146,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0, help="for each figure of a round")
     given = parser.parse_args()
-    install()
-    rounds = [dict(measure(given.seconds)) for _ in range(given.rounds)]
-    print(json.dumps([*(row for callers in CALLERS for row in rows(rounds, callers)), bytes_row()]))
+    rows = compare(list(PEERS), lambda library: measure(library, given.seconds), given.rounds)
+    print(json.dumps([*rows, bytes_row()]))
 
 
 if __name__ == "__main__":

@@ -98,6 +98,8 @@ PROGRAMS = (
         takes_scale=True,
         is_portable=True,
     ),
+    Program("backlog-tools", "backlog_tools.py", is_long=True, takes_scale=True, is_portable=True),
+    Program("resize", "resize.py", is_long=True, takes_scale=True, is_portable=True),
     Program("export-import", "export_import.py", is_long=True),
     Program("memory", "task_memory.py", is_long=True),
     Program("noisy-neighbor", "noisy_neighbor.py", is_long=True),
@@ -117,6 +119,7 @@ PROGRAMS = (
     Program("celery", "celery_brokers.py", is_long=True, takes_scale=True),
     Program("workflows", "workflows.py", is_long=True),
     Program("batches", "batch_jobs.py", takes_scale=True),
+    Program("updates", "workflow_updates.py", is_long=True, takes_scale=True, is_portable=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
     Program(
