@@ -7,6 +7,7 @@ alone. Only the middlewares and the function are shared. :mod:`raftq.worker.batc
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
 from raftq.client.sync_client import bridge_of
@@ -26,43 +27,53 @@ from raftq.worker.handlers import Context, is_async_function, uses_context_call
 
 def batch_handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware]) -> Any:
     """Return the worker's handler for a batch job function. It is an ``async def`` if the function is one."""
-    app = function.app
+    if is_async_function(function.__wrapped__):
+        return partial(_run_async, function, middlewares)
+    return uses_context_call(partial(_run_sync, function, middlewares))
 
-    async def run_async(_task: Task, call: BatchCall) -> list[object]:
-        batch = BatchRun(function, call)
-        for context, run in batch.unstarted():
-            with batch.leaving_on_error(context):
-                ids = run.parent_ids
-                batch.add(run, await aended_jobs(app, ids) if ids else {})
-        if not batch.runs:
-            return batch.commits()
-        with batch.active():
-            async with around_async(batch.runs[0].current_job(), middlewares):
-                try:
-                    batch.set_results(await function.function(batch.items))
-                except asyncio.CancelledError as error:
-                    raise reason_of(error) from None
-        for run in batch.large_runs():
-            with batch.failing_on_error(run):
-                await bridge_of(app.client).arun(run.check_result_size)
-        return batch.commits()
 
-    @uses_context_call
-    def run_sync(_task: Task, call: BatchCall) -> list[object]:
-        batch = BatchRun(function, call)
-        for context, run in batch.unstarted():
-            with batch.leaving_on_error(context):
+async def _run_async(
+    function: JobFunction[..., Any], middlewares: Sequence[Middleware], _task: Task, call: BatchCall
+) -> list[object]:
+    app, batch = function.app, BatchRun(function, call)
+    for context in call.contexts:
+        try:
+            if run := batch.begin(context):
+                batch.add(run, await aended_jobs(app, run.parent_ids) if run.parent_ids else {})
+        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+            call.leave(context, error)
+    if not batch.runs:
+        return []
+    with batch.active():
+        async with around_async(batch.runs[0].current_job(), middlewares):
+            try:
+                batch.set_results(await function.function(batch.items))
+            except asyncio.CancelledError as error:
+                raise reason_of(error) from None
+    for run in batch.large_runs():
+        with batch.failing_on_error(run):
+            await bridge_of(app.client).arun(run.check_result_size)
+    return batch.commits()
+
+
+def _run_sync(
+    function: JobFunction[..., Any], middlewares: Sequence[Middleware], _task: Task, call: BatchCall
+) -> list[object]:
+    app, batch = function.app, BatchRun(function, call)
+    for context in call.contexts:
+        try:
+            if run := batch.begin(context):
                 batch.add(run, ended_jobs(app, run.parent_ids) if run.parent_ids else {})
-        if not batch.runs:
-            return batch.commits()
-        with batch.active(), around(batch.runs[0].current_job(), middlewares):
-            batch.set_results(call.call(function.function, batch.items))
-        for run in batch.large_runs():
-            with batch.failing_on_error(run):
-                bridge_of(app.client).run(run.check_result_size)
-        return batch.commits()
-
-    return run_async if is_async_function(function.__wrapped__) else run_sync
+        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+            call.leave(context, error)
+    if not batch.runs:
+        return []
+    with batch.active(), around(batch.runs[0].current_job(), middlewares):
+        batch.set_results(call.call(function.function, batch.items))
+    for run in batch.large_runs():
+        with batch.failing_on_error(run):
+            bridge_of(app.client).run(run.check_result_size)
+    return batch.commits()
 
 
 class BatchRun:
@@ -80,25 +91,16 @@ class BatchRun:
 
     # --- before the call --------------------------------------------------------------------------
 
-    def unstarted(self) -> Iterator[tuple[Context, Run]]:
-        """Yield a run for each job that may be in the call. The others leave it."""
-        for context in self._call.contexts:
-            if self._is_strict and self._call.left:
-                self._call.leave(context, Snooze(0))
-                continue
-            with self.leaving_on_error(context):
-                run = Run(self._function, context.task, context)
-                if commit := run.early_commit():  # the job has expired
-                    self._call.leave(context, commit)
-            if context not in self._call.left:
-                yield context, run
-
-    @contextmanager
-    def leaving_on_error(self, context: Context) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
-            self._call.leave(context, error)
+    def begin(self, context: Context) -> Run | None:
+        """Return the run of a job, or None if the job leaves the call. Raises like ``Run.early_commit``."""
+        if self._is_strict and self._call.left:
+            self._call.leave(context, Snooze(0))
+            return None
+        run = Run(self._function, context.task, context)
+        if commit := run.early_commit():  # the job has expired
+            self._call.leave(context, commit)
+            return None
+        return run
 
     def add(self, run: Run, parents: Headers) -> None:
         """Decode the item of a job, and put it into the call."""
@@ -141,9 +143,11 @@ class BatchRun:
         for run, result in zip(self.runs, results, strict=True):
             if isinstance(result, BaseException):
                 self._errors[run] = result
-            else:
-                with self.failing_on_error(run):
-                    run.set_result(result)
+                continue
+            try:
+                run.set_result(result)
+            except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+                self._errors[run] = error
 
     @contextmanager
     def failing_on_error(self, run: Run) -> Iterator[None]:

@@ -16,7 +16,7 @@ from raftq.jobs.definition import active_run
 from raftq.jobs.dependencies import aended_jobs, ended_jobs
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.runs import Run
-from raftq.model.tasks import Modification, Task
+from raftq.model.tasks import Task
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.handlers import Context, Handler, channel_of, uses_context_call
 
@@ -26,7 +26,7 @@ Middleware = Callable[[CurrentJob], Iterator[None]] | Callable[[CurrentJob], Asy
 def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware]) -> Handler:
     """Return the worker's handler for a job function. It is an ``async def`` if the function is one."""
 
-    async def run_async(task: Task, context: Context) -> Modification | None:
+    async def run_async(task: Task, context: Context) -> Any:
         run = Run(function, task, context)
         if commit := run.early_commit():  # the job has expired
             return commit
@@ -42,7 +42,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         return run.final_commit()
 
     @uses_context_call
-    def run_sync(task: Task, context: Context) -> Modification | None:
+    def run_sync(task: Task, context: Context) -> Any:
         run = Run(function, task, context)
         if commit := run.early_commit():  # the job has expired
             return commit

@@ -30,6 +30,7 @@ from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import MAX_VALUE_BYTES, TOO_LARGE_ADVICE, encode_value
 from raftq.wire.job_header import InvalidHeader, read_header
+from raftq.worker.completions import Completion, done_with
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 
@@ -172,12 +173,14 @@ class Run:
         except RaftqError as error:
             _log.debug("%s: cannot check whether the result is too large: %s", self._task.id, error)
 
-    def final_commit(self) -> Modification | None:
+    def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""
         ending = None
         if self._keep_ms is not None:
             ending = Modification(changes=[self._move_to_done(self._keep_ms)])
         elif self._reported is not UNSET:
+            if not self._created:
+                return done_with(self._reported)
             ending = Modification(deletes=[self._task.delete(result=self._reported)])
         return self.state().final_commit(ending) if self._created else ending
 

@@ -26,7 +26,7 @@ from raftq.transport.clock import Clock
 from raftq.worker.completions import Operations
 from raftq.worker.stats import WorkerStats
 
-# The maximum number of commits in one request. If all of them only delete their tasks, the limit is MAX_PARTS.
+# The maximum number of commits in one request. If all only delete tasks, without results, the limit is MAX_PARTS.
 MAX_MERGED_COMMITS: Final = 200
 MAX_IN_FLIGHT: Final = 16  # merged requests
 # The time between two of them, for each that is in flight. A burst would use up the limit, and make the next commit wait.
@@ -131,7 +131,7 @@ class Committer:
         # An interrupted workflow does not wait for its append, which its release must not overtake.
         if any(changed & appended for appended in self._in_flight):
             return
-        if parts:
+        if any(type(it.operations) is not Target for it in batch):
             batch = batch[:MAX_MERGED_COMMITS]
         del self._waiting[: len(batch)]
         # The types of a handler's parts are not checked yet.
@@ -242,7 +242,7 @@ def _merge(commits: Sequence[_Commit]) -> Modification:
         if isinstance(operations, Modification):
             modifications.append(operations)
         else:
-            deletes.append(operations)  # the usual commit: a bare Target to delete
+            deletes.append(operations)  # the usual commit: a bare task to delete
     if not modifications:
         return Modification(deletes=deletes)
     if len(commits) == 1:

@@ -24,8 +24,8 @@ from raftq.worker.handlers import HandlerFunction
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """The counter of ``WorkerStats`` that a commit increments. A cancelled task also counts as lost."""
-Operations = Modification | Target
-"""What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
+Operations = Modification | Target | Delete
+"""What a run commits. The last two are a task to delete: most runs need no more, and it is much cheaper to build."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,6 +58,8 @@ class Completion:
     """Whether a workflow is released because it has called ``flow.restart``; for the log."""
     fallback: HandlerFunction | None = None
     """Is called with the task and the error if the commit is refused for any reason, and continues as the handler."""
+    result: object = UNSET
+    """Set only by ``done_with``."""
 
     def for_version(self, version: int, id_: str, value: object = UNSET) -> Operations:
         """Return what to commit, updated to the task's version after all renewals.
@@ -66,7 +68,8 @@ class Completion:
         """
         modification = self.modification
         if modification is _EMPTY:
-            return Target(id_, version)
+            has_result = self.result is not UNSET
+            return Delete(id_, version, result=self.result) if has_result else Target(id_, version)
         changes = [
             _update_own_change(change, version, value) if change.id == id_ else change
             for change in modification.changes
@@ -85,6 +88,11 @@ class Completion:
 _MODIFICATION_FIELDS: Final = tuple(field.name for field in fields(Modification))
 _EMPTY: Final = Modification()
 DONE: Final = Completion(kind="done", modification=_EMPTY)
+
+
+def done_with(result: object) -> Completion:
+    """Delete the task with this ``result``. A ``Modification`` would take several times as long (``scripts/bench batches``)."""
+    return Completion(kind="done", modification=_EMPTY, result=result)
 
 
 def _update_own_change(change: Change, version: int, value: object) -> Change:

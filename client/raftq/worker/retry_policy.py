@@ -57,7 +57,7 @@ class RetryPolicy:
         """Return what to commit after the handler has returned ``result``."""
         if result is None:
             return DONE
-        if isinstance(result, Completion):  # from raftq's own handler for workflows
+        if isinstance(result, Completion):  # from raftq's own handlers
             return result
         if isinstance(result, Modification):
             try:

@@ -200,3 +200,11 @@ def test_last_claim_event_of_a_batch_has_its_size() -> None:
     machine = table.machine
     applied = machine.apply(machine.index + 1, 0, 0, [[claim("/q", batch_queues=("/q",))]])
     assert [events.Event(*event).batch_size for event in applied.events] == [0, 0, 3]
+
+
+def test_snapshot_in_progress_has_members_as_they_were() -> None:
+    table = filled("1 2 3")
+    expected = [record for chunk in table.machine.snapshot() for record in chunk]
+    snapshot = table.machine.snapshot()
+    assert batches(table) == ["1 2 3"]
+    assert [record for chunk in snapshot for record in chunk] == expected

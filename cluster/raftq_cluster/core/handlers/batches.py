@@ -16,7 +16,9 @@ from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.groups import Group
+from raftq_cluster.core.tables.overhead import shared_bytes
 from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.task_fields import SharedFields, in_batch
 from raftq_cluster.core.tables.task_lists import STRICT
 from raftq_cluster.core.transitions import lifecycle
 
@@ -31,8 +33,16 @@ def lease_batch(
         return [lifecycle.lease(state, queue, claimant, lease_ms, False, twin).row()]
     members = take_members(state, queue, max_bytes)
     state.seq += 1  # the batch's number, which stays unique after an import or a move
+    # Most members share their fields, so this takes a fraction of the time of ``State.set_fields`` (``scripts/bench batches``).
+    copies: dict[SharedFields, tuple[SharedFields, int]] = {}  # with what each adds to the overhead
     for task in members:
-        state.set_fields(task, batch=state.seq)
+        if task.shared not in copies:
+            copy = in_batch(task.shared, state.seq)
+            copies[task.shared] = copy, shared_bytes(copy) - shared_bytes(task.shared)
+        if state.copies is not None:
+            state.save(task)
+        task.shared, added_bytes = copies[task.shared]
+        state.overhead.size_bytes += added_bytes
         lifecycle.lease(state, queue, claimant, lease_ms, False, None, task)
     state.events[-1] += ("", "", len(members))  # up to ``Event.batch_size``
     queue.consume_token(state.now_ms)
@@ -90,4 +100,5 @@ def _largest_batch(task: Task) -> int:
     most = queue.effective.max_expired_leases
     if expired >= SUSPECT_EXPIRED_LEASES or (most is not None and expired + 1 >= most):
         return 1
-    return OptionalFields(*task.shared.optional).max_batch or queue.batch_size
+    optional = task.shared.optional
+    return (OptionalFields(*optional).max_batch if optional else 0) or queue.batch_size

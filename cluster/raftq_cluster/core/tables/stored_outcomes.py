@@ -17,7 +17,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core import outcomes
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, headers_of, needs_of
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 
 _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
@@ -122,10 +122,10 @@ def _stored_task(row: TaskRow, optional_count: int) -> Fields:
     )
     if not optional_count:
         return stored
-    return (
-        *stored,
-        *OptionalFields(*row.optional)._replace(headers=b"", needs="")[:optional_count],
-    )
+    optional: Fields = row.optional
+    if len(optional) != optional_count or headers_of(optional) or needs_of(optional):
+        optional = OptionalFields(*optional)._replace(headers=b"", needs="")[:optional_count]
+    return stored + optional
 
 
 def unpack_outcome(kind: int, fields: Fields) -> Outcome:

@@ -16,6 +16,7 @@ from raftq_cluster.core.field_types import (
     OptionalFields,
     OptionalTuple,
     is_started,
+    with_fields,
 )
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
@@ -114,6 +115,16 @@ def shared_with(
     if attempt or priority or group:
         return _interned_fields(kind, encoding, attempt, priority, group)
     return PLAIN[kind][encoding]
+
+
+def in_batch(shared: SharedFields, batch: int) -> SharedFields:
+    """Return a copy of the fields of a ready task, with this number as its ``batch``."""
+    optional = with_fields(shared.optional, batch=batch)
+    copy = _new_shared_fields(
+        shared.kind, shared.encoding, shared.attempt, shared.priority, shared.group, optional
+    )
+    copy.err, copy.origin = shared.err, shared.origin
+    return copy
 
 
 def has_only_common_keep(optional: Sequence[Any]) -> bool:
