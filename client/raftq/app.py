@@ -67,7 +67,7 @@ from raftq.workflows import AsyncFlow, Flow, Workflow
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-# An element of a batch job's result. pyright removes only one class from ``R`` for each that is listed here.
+# An element of a batch job's result. pyright keeps an exception in ``R`` unless its exact class is listed here.
 _Outcome: TypeAlias = R | Reject | Snooze | RetryError | Exception | BaseException
 
 WORKFLOW_KEEP: Final = "1d"

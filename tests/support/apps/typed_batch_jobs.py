@@ -15,8 +15,9 @@ def embed(texts: list[str]) -> list[list[float]]:
     return [[float(len(text))] for text in texts]
 
 
+# To solve ``R`` in ``R | BaseException``, pyright 1.1.414 drops only that very class from a union, and mypy its subclasses too.
 @app.batch_job(size=64)
-async def count(texts: Sequence[str]) -> list[int | ValueError | raftq.Reject]:
+async def count(texts: Sequence[str]) -> list[int | Exception | raftq.Reject | raftq.Snooze]:
     return [len(text) or raftq.Reject("empty") for text in texts]
 
 

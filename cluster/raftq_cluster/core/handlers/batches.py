@@ -41,6 +41,7 @@ def lease_batch(
             copies[task.shared] = copy, shared_bytes(copy) - shared_bytes(task.shared)
         if state.copies is not None:
             state.save(task)
+        state.touched.append(task.seq)
         task.shared, added_bytes = copies[task.shared]
         state.overhead.size_bytes += added_bytes
         lifecycle.lease(state, queue, claimant, lease_ms, False, None, task)
