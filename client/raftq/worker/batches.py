@@ -11,6 +11,7 @@ had only one. The retry's ``max_batch`` is set by the first line that applies:
     otherwise                                                          half of this call
 
 Retries have no random jitter, which would scatter a batch. Instead, tasks that fail at about the same time return together.
+Halves and probes return a little earlier, so that they do not restrict the batches of the others.
 """
 
 import asyncio
@@ -166,7 +167,8 @@ class BatchCall:
         attempt = next_attempt(context.task)
         if 0 < attempts <= attempt + 1:
             attempt, max_batch = max(attempts - 1, context.task.attempt), 1
-        change = self._retry(context.task, completion)
+        is_split = max_batch > 0 and len(self._called) > 1
+        change = self._retry(context.task, completion, is_early=is_split)
         changes = [replace(change, attempt=attempt, max_batch=max_batch)]
         return replace(completion, kind="retried", modification=Modification(changes=changes))
 
@@ -181,7 +183,7 @@ class BatchCall:
             )
         return (size + 1) // 2
 
-    def _retry(self, task: Task, completion: Completion) -> Change:
+    def _retry(self, task: Task, completion: Completion, *, is_early: bool) -> Change:
         """Return the change of a failed task as a retry, whether or not the policy has moved the task."""
         (change,) = completion.modification.changes
         error = completion.error
@@ -190,5 +192,6 @@ class BatchCall:
         else:
             delay_ms = round(self._config.policy.backoff.longest_s(task.attempt) * 1_000)
             due_ms = self._services.client.clock.time_ms() + delay_ms
-            delay_ms -= due_ms % max(1, delay_ms // _STEPS_PER_BACKOFF)
+            step_ms = delay_ms // _STEPS_PER_BACKOFF
+            delay_ms -= due_ms % max(1, step_ms) + (step_ms if is_early else 0)
         return replace(change, queue=None, delay_ms=delay_ms, result=UNSET, reason_code="")

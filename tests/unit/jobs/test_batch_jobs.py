@@ -290,6 +290,17 @@ def test_outage_makes_few_calls_and_backlog_returns_to_full_batches(app, jobs, o
     assert sum(len(call) for call in calls if len(call) == 16) >= 0.8 * 160
 
 
+def test_halves_of_short_outage_do_not_restrict_other_batches(app, jobs):
+    def body(_items):
+        if len(calls) <= 10:
+            raise OSError
+
+    work, calls = define(app, body, size=16, keep=None, order="random")
+    enqueue(work, range(160))
+    jobs.advance("1s")
+    assert sum(len(call) == 16 for call in calls[10:]) >= 6
+
+
 def test_strict_order_runs_jobs_after_failed_one_again_without_attempt(app, jobs):
     def body(items):
         return [OSError() if item == 1 and len(calls) == 1 else item for item in items]
