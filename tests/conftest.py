@@ -135,3 +135,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     skipped = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
     for reason, count in skipped.most_common():
         terminalreporter.line(f"{count} skipped: {reason.removeprefix('Skipped: ')}", yellow=True)
+
+
+@pytest.fixture
+def low_value_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give in-process nodes a limit of 256 KiB for values and 4 MiB for requests, so that it is cheap to exceed them."""
+    from raftq_cluster.service import service
+
+    limits = service.Limits(max_value_bytes=2**18, max_body_bytes=2**22)  # type: ignore[attr-defined]
+    monkeypatch.setattr(service, "Limits", lambda: limits)

@@ -23,9 +23,10 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
-from raftq.model.values import MAX_VALUE_BYTES, encode_value
+from raftq.model.values import encode_value
 from raftq.wire.documents import TaskKind
 from raftq.wire.durations import Duration, duration_ms
+from raftq.wire.sizes import MAX_VALUE_BYTES
 
 __all__ = ["insert"]
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import structlog
 
+from raftq.wire.sizes import body_limit
 from raftq_cluster import dialects
 from raftq_cluster.auth.cluster_secret import ClusterSecret
 from raftq_cluster.auth.store import TokenStore
@@ -460,7 +461,7 @@ def _bootstrap_plan(settings: Settings) -> Plan:
 def _limits(settings: Settings) -> Limits:
     max_database_bytes = settings.max_database_bytes or 4 * settings.max_stored_bytes
     return Limits(
-        max_body_bytes=settings.max_body_bytes,
+        max_body_bytes=settings.max_body_bytes or body_limit(settings.max_value_bytes),
         max_value_bytes=settings.max_value_bytes,
         max_stored_bytes=settings.max_stored_bytes,
         max_database_bytes=max_database_bytes if settings.backend == "postgres" else 0,

@@ -15,6 +15,7 @@ WITH_SHARE: Final = {
     "auth.issuer.MAX_SIGN_INS": "test_sign_in_queue_is_bounded_for_each_address",
     "auth.issuer.MAX_SIGN_INS_PER_ADDRESS": "test_sign_in_queue_is_bounded_for_each_address",
     "backends.values.turns.MAX_LANE_BYTES": "test_flood_of_large_values_loads_few_before_that_of_another_prefix",
+    "backends.uploads.MAX_WAITING_BYTES": "test_submit_gives_each_tenant_turns_and_share",
     "core.tables.docs.MAX_EMPTY_SETS": "test_quotas_keep_other_client_working_beside_greedy_one",
     "core.tables.idempotency.MAX_KEY_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",
     "service.quotas.tenants.MAX_UNAUTHENTICATED_BYTES": "test_quotas_keep_other_client_working_beside_greedy_one",
@@ -114,10 +115,11 @@ _NOT_SHARED: Final = """
     core.tables.prefixes MAX_PREFIXES
     core.tables.sorted_list MAX_PART
     core.tables.task_logs MAX_STATUS_BYTES
+    core.tables.uploads MAX_UPLOAD_BYTES
     core.tables.timers MAX_UNSORTED MAX_FREED
     dialects.attempts MAX_SPENT_KEYS
     dialects.entroq.grpc_connection MAX_STREAMS MAX_ANONYMOUS_STREAMS MAX_HEADERS_BYTES
-    dialects.entroq.grpc_methods MAX_DETAILS_BYTES
+    dialects.entroq.grpc_methods MAX_DETAILS_BYTES MAX_CLAIM_BYTES
     dialects.entroq.handlers MAX_LISTED MAX_HELD_DOCS_NAMED
     dialects.entroq.protobuf MAX_PLAIN_NOTATION MAX_FIELDS MAX_VARINT_BYTES
     dialects.entroq.protojson MAX_TEXTS MAX_PREFIXES MAX_MESSAGES

@@ -15,7 +15,8 @@ _PROGRESS_EVERY = 10_000
 
 
 def _failed_seeds(seeds: range) -> list[tuple[int, str]]:
-    return [(seed, failure.check) for seed in seeds if (failure := run_seed(seed))]
+    both = chain(seeds, [-seed for seed in seeds if seed % 7 == 0])  # again with large values
+    return [(seed, failure.check) for seed in both if (failure := run_seed(seed))]
 
 
 def main() -> int:

@@ -112,12 +112,32 @@ class CheckedMachine(Machine):
     def __init__(self) -> None:
         super().__init__()
         self.checker = GuaranteeChecker(self)
+        self.expected_operations: dict[str, Any] = {}  # by upload; None if a part was lost
 
     def _begin_entry(self, index: int, now_ms: int, seed: int, segments: Any) -> None:
         self.checker.run_begin(partial(super()._begin_entry, index, now_ms, seed, segments))
 
     def _run_operation(self, operation: Any) -> Outcome:
+        if operation[0] == op.UPLOADED:  # this method is called again for what it carries
+            return super()._run_operation(operation)
         return self.checker.run_keyed(super()._run_operation, operation)
+
+    def _run_uploaded(self, uploaded: Any, run: Callable[[Any], Outcome]) -> Outcome:
+        id_, assembled = uploaded[1], list[Any]()
+
+        def recorded(operation: Any) -> Outcome:
+            assembled.append(operation)
+            return run(operation)
+
+        outcome, expected = (
+            super()._run_uploaded(uploaded, recorded),
+            self.expected_operations.pop(id_),
+        )
+        require(
+            assembled == ([expected] if expected else []), "parts give another operation", expected
+        )
+        require(id_ not in self.uploads.by_id, "an operation leaves its parts behind", uploaded)
+        return outcome
 
 
 class GuaranteeChecker:

@@ -2,11 +2,12 @@
 
 import traceback
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any, NamedTuple
 
 from tests.swarm.episode import Episode
 from tests.swarm.generator import Generator
-from tests.swarm.steps import Step, ViolationError, describe
+from tests.swarm.steps import PartSize, Step, ViolationError, describe
 
 
 class Failure(NamedTuple):
@@ -40,9 +41,10 @@ def run_steps(steps: Iterable[Step], episode: Episode | None = None) -> Failure 
 
 
 def run_seed(seed: int, episode: Episode | None = None) -> Failure | None:
-    """Generate and run the episode of a seed."""
+    """Generate and run the episode of a seed. That of a negative seed has large values, which come in small parts."""
     episode = episode or Episode()
-    return run_steps(Generator(seed, episode.primary).steps(), episode)
+    first = [PartSize((2, 5, 20)[seed // 3 % 3])] if seed < 0 else []
+    return run_steps(chain(first, Generator(abs(seed), episode.primary).steps()), episode)
 
 
 def shrink(failure: Failure) -> Failure:

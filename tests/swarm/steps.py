@@ -65,6 +65,12 @@ class ChunkSize(NamedTuple):
     size_bytes: int
 
 
+class PartSize(NamedTuple):
+    """From now on, treat values as large: operations come in parts of this size, and some changes set a job's header."""
+
+    size_bytes: int
+
+
 class Limit(NamedTuple):
     """Lower a limit, so that five tasks reach the code that otherwise needs five thousand."""
 
@@ -73,7 +79,16 @@ class Limit(NamedTuple):
 
 
 Step = (
-    Entry | Restore | ConcurrentSnapshot | Migrate | Backup | Outage | UseDisk | ChunkSize | Limit
+    Entry
+    | Restore
+    | ConcurrentSnapshot
+    | Migrate
+    | Backup
+    | Outage
+    | UseDisk
+    | ChunkSize
+    | PartSize
+    | Limit
 )
 
 

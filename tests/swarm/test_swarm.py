@@ -46,6 +46,7 @@ from tests.swarm.teams import DRAWERS, TeamDrawer
 
 pytestmark = pytest.mark.slow
 SAMPLE = 600  # episodes
+LARGE_SAMPLE = 20  # further ones with large values
 
 
 def declared_fields(declared: Any) -> Iterator[str]:
@@ -81,7 +82,7 @@ def used_fields(value: Any) -> Iterator[str]:
 
 def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
     fields, event_kinds, record_kinds = set[str](), set[int](), set[int]()
-    for seed in range(SAMPLE):
+    for seed in range(-LARGE_SAMPLE, SAMPLE):
         episode = Episode()
         failure = run_seed(seed, episode)
         assert failure is None, f"seed {seed}\n{shrink(failure).report()}"
@@ -95,7 +96,7 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
                     if type(outcome) is not Refused
                 ]
                 fields.update(used_fields(accepted))
-    declared = {name for operation in OPERATIONS for name in declared_fields(operation)}
+    declared = {name for operation in get_args(op.Operation) for name in declared_fields(operation)}
     assert {
         "OptionalFields.keep_ms",
         "Import.step=replace",
@@ -222,7 +223,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a snapshot sees values that move to disk": (
         stored_values.swap_value,
-        "save_before_change(state.copies, holder)",
+        "save_before_change(state.copies, task)",
         "pass",
         "a snapshot names a later file",
         55,

@@ -16,6 +16,7 @@ from zlib import crc32
 
 from msgspec import inspect
 
+from raftq.wire.documents import Change
 from raftq.wire.queue_settings import RATES, SETTING_NAMES
 from raftq_cluster.service.verbs import VERBS, OperationVerb
 
@@ -203,9 +204,12 @@ class RequestGenerator:
         document = {
             field.encode_name: self._value(field.name, field.type)
             for field in declared.fields
-            if field.required
-            or field.name == "claimant"
-            or chance.random() < self._probability(f"{declared.cls.__name__}.{field.name}")
+            if field.name != "job_header"  # see below
+            and (
+                field.required
+                or field.name == "claimant"
+                or chance.random() < self._probability(f"{declared.cls.__name__}.{field.name}")
+            )
         }
         for names in _EXCLUSIVE:
             present = [name for name in names if name in document]
@@ -215,6 +219,8 @@ class RequestGenerator:
             document.pop("reason_code", None)
         if "batch_queues" in document:
             document["batch_queues"] = document["queues"][: len(document["batch_queues"])]
+        if declared.cls is Change and document.get("value") == {"n": 1}:
+            document["job_header"] = document.pop("value")
         if "version" in document:
             self._aim(document)
         return document

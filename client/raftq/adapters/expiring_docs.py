@@ -5,11 +5,11 @@ as long as its lease. All processes use the same claimant name, so that each of 
 """
 
 import math
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient, DocList, calls_of
-from raftq.errors import DependencyError
+from raftq.errors import DependencyError, TooLarge
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Insert, Modified
 from raftq.wire.docs import DocsRequest
@@ -39,23 +39,31 @@ class ExpiringDocs:
 
     async def read(self, client: AsyncClient, ids: Sequence[str]) -> dict[str, Any]:
         """Return the values of the docs that exist, by id."""
+
+        async def read_some(some: Sequence[str]) -> list[Doc]:
+            return await client.docs(self.namespace, id=some, limit=MAX_IDS)
+
         docs: list[Doc] = []
         for start in range(0, len(ids), MAX_IDS):
-            chunk = ids[start : start + MAX_IDS]
-            docs += await client.docs(self.namespace, id=chunk, limit=MAX_IDS)
+            docs += await _in_halves(read_some, ids[start : start + MAX_IDS])
         return {doc.id: doc.value for doc in docs}
 
     async def changed(
         self, client: AsyncClient, versions: Mapping[str, int], wait_s: float
     ) -> list[Doc]:
         """Return the docs that have other versions than these, by id. Wait up to ``wait_s`` for one."""
-        request = DocsRequest(
-            namespace=self.namespace,
-            id=[*versions],
-            known_version=[*versions.values()],
-            wait_ms=math.ceil(wait_s * 1_000),
-        )
-        return (await calls_of(client).reply("docs", request, DocList, wait_s)).docs
+
+        async def read_some(ids: Sequence[str]) -> list[Doc]:
+            own_wait_s = wait_s if len(ids) == len(versions) else 0  # halves follow a change
+            request = DocsRequest(
+                namespace=self.namespace,
+                id=[*ids],
+                known_version=[versions[id_] for id_ in ids],
+                wait_ms=math.ceil(own_wait_s * 1_000),
+            )
+            return (await calls_of(client).reply("docs", request, DocList, own_wait_s)).docs
+
+        return await _in_halves(read_some, [*versions])
 
     async def replaced(self, client: AsyncClient, doc: Doc, after: int) -> list[Any]:
         """Return the values that a doc has had since the version ``after``, as far as they are kept."""
@@ -128,6 +136,19 @@ class ExpiringDocs:
         while docs := await client.docs(self.namespace, id=id_, omit_values=True):
             if await _succeeds(client.modify(claimant=CLAIMANT, doc_deletes=docs)):
                 return
+
+
+async def _in_halves(
+    read: Callable[[Sequence[str]], Awaitable[list[Doc]]], ids: Sequence[str]
+) -> list[Doc]:
+    """Read docs, in as many requests as it takes for their values to fit into the responses."""
+    try:
+        return await read(ids)
+    except TooLarge:
+        if len(ids) <= 1:
+            raise
+    half = len(ids) // 2
+    return await _in_halves(read, ids[:half]) + await _in_halves(read, ids[half:])
 
 
 def _version_key(id_: str, version: int) -> str:

@@ -9,7 +9,7 @@ your terminal.
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftq.cli.documents import (
     Document,
@@ -21,6 +21,7 @@ from raftq.cli.documents import (
     job_document,
     schedule_document,
     task_document,
+    value_preview,
 )
 from raftq.cli.times import clock_in_zone, local_clock
 from raftq.wire.durations import format_duration
@@ -132,6 +133,8 @@ def task_state(task: "Task", now_ms: int) -> str:
 
 
 def _value(row: "Task | Doc", _now_ms: int) -> str:
+    if getattr(row, "value_size", 0):
+        return truncate(printable(value_preview(cast("Task", row))), _MAX_VALUE_CHARS)
     return truncate(value_text(row.value), _MAX_VALUE_CHARS)
 
 

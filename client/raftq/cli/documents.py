@@ -50,11 +50,15 @@ def _with_times(item: Any) -> Any:
 def task_document(task: "Task", *, with_value: bool = True) -> Document:
     """Describe a task. As in the API, optional fields are omitted if empty, and bytes are base64 under ``value_b64``."""
     optional = _optional_task_fields()
-    return {
-        name: field
-        for name, field in doc_document(task, with_value=with_value).items()
-        if field or name not in optional
-    }
+    document = doc_document(task, with_value=with_value and not task.value_size)
+    if task.value_size:
+        document |= {"value_size": task.value_size, "value_start": task.value_start}
+    return {name: field for name, field in document.items() if field or name not in optional}
+
+
+def value_preview(task: "Task") -> str:
+    """Return the size and the beginning of a value that a listing has left out."""
+    return f"({task.value_size:,} bytes) {task.value_start}…"
 
 
 @cache
@@ -112,6 +116,8 @@ def _arguments_of(task: "Task") -> Any:
     """Return a job's value without the header that raftq adds. Bytes are returned as base64."""
     from raftq.wire.job_header import HEADER
 
+    if task.value_size:
+        return value_preview(task)
     value = task.value
     if isinstance(value, dict):
         return {name: argument for name, argument in value.items() if name != HEADER}

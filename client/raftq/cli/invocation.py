@@ -29,8 +29,6 @@ TIMEOUT_S: Final = 10.0  # longer than a leader election, but short enough for i
 # How long a command tries if no node accepts a connection. A restarting node is usually back within a second.
 UNREACHABLE_S: Final = 2.0
 OUTPUTS: Final = ("table", "wide", "json", "jsonl", "csv", "id")
-# In effect no client-side limit, because nodes may be configured for larger values.
-_MAX_BYTES: Final = 2**40
 _MAX_CLAIMANT_CHARS: Final = 64  # the protocol's limit
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -53,8 +51,8 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
     if unreachable_s is not None:
         timeouts = Timeouts(unreachable_s=unreachable_s)
         credentials = options.pop("credentials", None)
-        options["transport"] = open_transport(url, _MAX_BYTES, timeouts, credentials)
-    return Client(url, max_value_bytes=_MAX_BYTES, **options)
+        options["transport"] = open_transport(url, timeouts, credentials)
+    return Client(url, **options)
 
 
 class Invocation:

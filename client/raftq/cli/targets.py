@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
+from raftq.wire.sizes import ANY_VALUE_BYTES
+
 if TYPE_CHECKING:
     from raftq import Client
     from raftq.model.tasks import Target, Task
@@ -99,7 +101,13 @@ def read_named_tasks(client: "Client", refs: Sequence[TaskRef]) -> list["Task"]:
     ]
 
 
-def read_tasks(client: "Client", ids: Sequence[str], *, omit_values: bool = True) -> list["Task"]:
+def read_tasks(
+    client: "Client",
+    ids: Sequence[str],
+    *,
+    omit_values: bool = True,
+    max_value_bytes: int = ANY_VALUE_BYTES,
+) -> list["Task"]:
     """Read tasks by id, in this order, and by default without their values.
 
     Raises:
@@ -107,7 +115,13 @@ def read_tasks(client: "Client", ids: Sequence[str], *, omit_values: bool = True
     """
     from raftq.errors import NotFound
 
-    tasks = client.tasks(id=list(ids), limit=len(ids), omit_values=omit_values) if ids else []
+    tasks = (
+        client.tasks(
+            id=list(ids), limit=len(ids), omit_values=omit_values, max_value_bytes=max_value_bytes
+        )
+        if ids
+        else []
+    )
     found_ids = {task.id for task in tasks}
     missing = [id_ for id_ in ids if id_ not in found_ids]
     if missing:

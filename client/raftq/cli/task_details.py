@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from raftq.cli.columns import task_state
+from raftq.cli.documents import value_preview
 from raftq.cli.times import local_clock
 from raftq.jobs.job_state import (
     PROGRESS,
@@ -62,7 +63,11 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     for name, text in task.headers.items():
         yield "header", printable(f"{name}: {text}")
     rest = without_fields(header, PROGRESS, RESULT)  # these have their own lines
-    yield "value", _indent(_format_value(with_header(task.value, rest) if header else task.value))
+    shown = with_header(task.value, rest) if header else task.value
+    yield (
+        "value",
+        printable(value_preview(task)) if task.value_size else _indent(_format_value(shown)),
+    )
     if task.err:
         yield "error", _indent(task.err)
 

@@ -45,13 +45,12 @@ from raftq.model.tasks import (
     with_err,
     with_value,
 )
-from raftq.model.values import MAX_VALUE_BYTES, encode_payload
+from raftq.model.values import encode_payload
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop
 from raftq.transport.factory import open_transport
-from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import documents, membership, verification
 from raftq.wire import history as history_wire
 from raftq.wire import jobs as job_api
@@ -115,6 +114,7 @@ from raftq.wire.queue_settings import (
     fields_of,
 )
 from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
+from raftq.wire.sizes import ANY_VALUE_BYTES, MAX_ENVELOPE_BYTES, MAX_VALUE_BYTES
 from raftq.wire.streams import StreamReply, StreamRequest
 from raftq.wire.task_logs import LogsReply, LogsRequest
 from raftq.wire.workflows import (
@@ -174,7 +174,7 @@ class AsyncClient:
         claimant: the name under which this client claims tasks. Default: a random name.
         timeout: how long a call may take with all its retries. The time that a call waits for a task
             is not counted.
-        max_value_bytes: the largest value of a task, in bytes. Larger values are rejected locally.
+        max_value_bytes: larger values are rejected without a request. By default, only the node's limit applies.
         transport: sends the calls in place of ``urls``, for tests.
         clock: measures waits and backoff, for tests.
 
@@ -198,8 +198,7 @@ class AsyncClient:
     ) -> None:
         self.claimant = claimant or default_claimant()
         self.clock = clock
-        max_body_bytes = max(MAX_BODY_BYTES, 2 * max_value_bytes)  # for base64 and other fields
-        transport = transport or open_transport(urls, max_body_bytes, credentials=credentials)
+        transport = transport or open_transport(urls, credentials=credentials)
         self._calls = Calls(
             transport, duration_s(timeout), self._release_unstarted, clock, max_value_bytes
         )
@@ -363,13 +362,14 @@ class AsyncClient:
         stale: bool = False,
         state: documents.TaskState = "",
         key: str = "",
+        max_value_bytes: int = ANY_VALUE_BYTES,
     ) -> list[Task]:
         """List up to ``limit`` tasks: those of a queue, or those with the given ids.
 
         Tasks with given ids come in the order of the ids, and missing ones are left out.
         ``claimant`` selects the tasks that the client of this name holds now. ``state`` is ``ready``, ``claimed`` or
         ``delayed``. With ``key``, the list has only the latest use of that key of ``queue``, even if that task has
-        failed or finished.
+        failed or finished. Values above ``max_value_bytes`` are not loaded; see ``Task.value_size``.
         """
         ids = as_list(id)
         tasks: list[Task] = []
@@ -382,6 +382,7 @@ class AsyncClient:
                 omit_values=omit_values,
                 state=state,
                 key=key,
+                max_value_bytes=max_value_bytes,
                 consistency=consistency(stale),
             )
             tasks += (await self._calls.reply("tasks", request, TaskList)).tasks
@@ -398,6 +399,7 @@ class AsyncClient:
         state: TaskState = "",
         limit: int = PAGE_TASKS,
         omit_values: bool = False,
+        max_value_bytes: int = ANY_VALUE_BYTES,
     ) -> TaskPage:
         """Return up to ``limit`` tasks of a queue, and in ``next`` the cursor for the next page.
 
@@ -405,7 +407,7 @@ class AsyncClient:
         empty. A page can have fewer tasks, or none, without being the last one. A task that stays
         in the queue is on one of the pages, even if it is claimed or changed meanwhile.
 
-        ``state`` and ``omit_values`` are as in :meth:`tasks`. ``after`` is not a cursor but the id of a task: it
+        ``state``, ``omit_values`` and ``max_value_bytes`` are as in :meth:`tasks`. ``after`` is the id of a task: it
         selects the tasks that wait for that task to end. You can then leave out ``queue`` to search all queues.
         """
         while True:
@@ -416,6 +418,7 @@ class AsyncClient:
                 omit_values=omit_values,
                 cursor=cursor,
                 after=after,
+                max_value_bytes=max_value_bytes,
             )
             try:
                 return await self._calls.reply("tasks", request, TaskPage)
@@ -1122,6 +1125,7 @@ class AsyncClient:
         text: str = "",
         limit: int = PAGE_TASKS,
         omit_values: bool = False,
+        max_value_bytes: int = ANY_VALUE_BYTES,
     ) -> TaskPage:
         """Return up to ``limit`` jobs, and in ``next`` the cursor of the next page, or "" after the last one.
 
@@ -1142,6 +1146,7 @@ class AsyncClient:
             cursor=cursor,
             limit=limit,
             omit_values=omit_values,
+            max_value_bytes=max_value_bytes,
         )
         return await self._calls.reply("jobs", request, TaskPage)
 
@@ -1360,7 +1365,7 @@ def _reply_matches(modified: Modified, request: documents.ModifyRequest) -> bool
 
 def _next_batch(inserts: Sequence[documents.Insert], start: int) -> list[documents.Insert]:
     """Return as many inserts from index ``start`` on as fit into one request, but at least one."""
-    room_bytes = MAX_BODY_BYTES - _ENVELOPE_BYTES
+    room_bytes = MAX_ENVELOPE_BYTES - _ENVELOPE_BYTES
     batch: list[documents.Insert] = []
     for insert in inserts[start : start + MAX_PARTS]:
         room_bytes -= len(encode(insert, "json")) + 1

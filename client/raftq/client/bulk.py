@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 # The most items in one batch. Such a batch costs a node about a millisecond and one fsync.
 MAX_BATCH_ITEMS: Final = 500
-# The most bytes of values in one batch; well under the 4 MiB that a node accepts in one request.
+# The most bytes of values in one batch; well under what a node accepts in one request.
 MAX_BATCH_BYTES: Final = 1 << 20
 
 

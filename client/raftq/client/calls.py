@@ -23,14 +23,14 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import count
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import astuple
 
-from raftq.errors import InvalidRequest, MisuseError, OutcomeUnknown, RaftqError
+from raftq.errors import InvalidRequest, MisuseError, OutcomeUnknown, RaftqError, TooLarge
 from raftq.model.tasks import Change, ClaimedTasks, Delete, IndexedReply, Insert, Target, Task
-from raftq.model.values import encode_json, encode_value
+from raftq.model.values import NewHeader, encode_json, encode_value
 from raftq.platforms import register_at_fork
 from raftq.transport.api import CallResult, Transport
 from raftq.transport.clock import Clock
@@ -40,8 +40,11 @@ from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.durations import duration_ms
 from raftq.wire.events import EventsRequest
 from raftq.wire.groups import ResumeGroupRequest
+from raftq.wire.job_header import HEADER, MAX_REWRITTEN_BYTES
 from raftq.wire.jobs import ActionRequest, NewJobRequest
+from raftq.wire.membership import ClusterReply, ClusterRequest
 from raftq.wire.queue_settings import ConfigureRequest
+from raftq.wire.sizes import DEFAULT_VALUE_BYTES, body_limit
 from raftq.wire.streams import StreamRequest
 from raftq.wire.task_logs import LogsRequest
 from raftq.wire.workflows import DeliveryReply, SignalWorkflowRequest
@@ -83,6 +86,13 @@ def refuse_workflow_body() -> None:
         )
 
 
+class NodeLimits(NamedTuple):
+    """A node's limits for one value and for one request, in bytes."""
+
+    value_bytes: int = DEFAULT_VALUE_BYTES
+    body_bytes: int = body_limit(DEFAULT_VALUE_BYTES)
+
+
 class Calls:
     """Sends the documents of one client, in one event loop of one process.
 
@@ -103,6 +113,7 @@ class Calls:
         max_value_bytes: int,
     ) -> None:
         self.max_value_bytes = max_value_bytes
+        self.node_limits = NodeLimits()  # as of the last ``learn_limits``
         self._transport = transport
         self._timeout_s = timeout_s
         self._release_tasks = release_tasks
@@ -142,6 +153,13 @@ class Calls:
         if isinstance(answer.reply, IndexedReply):
             answer.reply.index = answer.log_index
         return answer
+
+    async def learn_limits(self) -> NodeLimits:
+        """Ask a node for its limits, and return them. If none responds, the last known ones stay."""
+        with suppress(RaftqError):
+            node = await self.reply("cluster", ClusterRequest(), ClusterReply)
+            self.node_limits = NodeLimits(node.max_value_bytes, node.max_body_bytes)
+        return self.node_limits
 
     def note_index(self, index: int) -> None:
         """Raise ``last_index``. Thread-safe."""
@@ -473,9 +491,7 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
     arrivals = (change.at, change.delay_ms, change.lease_ms)
     if sum(ms is not None for ms in arrivals) > 1:
         raise InvalidRequest("at most one of at, delay and lease can be given")
-    value, value_b64 = (
-        (UNSET, UNSET) if change.value is UNSET else encode_value(change.value, max_value_bytes)
-    )
+    value, value_b64, job_header = _new_value(change.value, max_value_bytes)
     return documents.Change(
         id=change.id,
         version=change.version,
@@ -485,6 +501,7 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         lease_ms=UNSET if change.lease_ms is None else change.lease_ms,
         value=value,
         value_b64=value_b64,
+        job_header=job_header,
         attempt=UNSET if change.attempt is None else change.attempt,
         priority=UNSET if change.priority is None else change.priority,
         err=UNSET if change.err is None else change.err,
@@ -502,6 +519,20 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         snooze_reason=change.snooze_reason,
         max_batch=UNSET if change.max_batch is None else change.max_batch,
     )
+
+
+def _new_value(
+    value: object, max_value_bytes: int
+) -> tuple[Raw | UnsetType, bytes | UnsetType, Raw | UnsetType]:
+    """Return the fields ``value``, ``value_b64`` and ``job_header`` of a change."""
+    if value is UNSET:
+        return UNSET, UNSET, UNSET
+    if not isinstance(value, NewHeader):
+        return (*encode_value(value, max_value_bytes), UNSET)
+    if value.stored_bytes <= MAX_REWRITTEN_BYTES:
+        with suppress(TooLarge):  # the limit is for the arguments and the result separately
+            return encode_json(value, min(max_value_bytes, 2 * MAX_REWRITTEN_BYTES)), UNSET, UNSET
+    return UNSET, UNSET, encode_json(value.get(HEADER, {}), max_value_bytes)
 
 
 def delete_document(delete: Task | Target | Delete) -> documents.Delete:

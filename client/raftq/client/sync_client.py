@@ -20,7 +20,6 @@ from raftq.client.async_client import TIMEOUT_S, AsyncClient, calls_of
 from raftq.client.calls import refuse_workflow_body
 from raftq.client.loop_clients import LoopClients
 from raftq.errors import MisuseError
-from raftq.model.values import MAX_VALUE_BYTES
 from raftq.platforms import register_at_fork
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
@@ -28,6 +27,7 @@ from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import running_loop
 from raftq.transport.factory import resolve_target
 from raftq.wire.durations import Duration
+from raftq.wire.sizes import MAX_VALUE_BYTES
 
 P = ParamSpec("P")
 R = TypeVar("R")

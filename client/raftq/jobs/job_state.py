@@ -19,6 +19,7 @@ from msgspec import UNSET
 
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Change, Task
+from raftq.model.values import NewHeader
 from raftq.wire.documents import JobState
 from raftq.wire.job_header import HEADER, read_header
 from raftq.wire.names import done_queue
@@ -91,7 +92,11 @@ def header_of_value(value: object) -> dict[str, Any]:
 def with_header(value: object, header: dict[str, Any]) -> dict[str, Any]:
     """Return the value of a job with another header."""
     arguments = value if isinstance(value, dict) else {}
-    return without_fields(arguments, HEADER) | ({HEADER: header} if header else {})
+    changed = without_fields(arguments, HEADER) | ({HEADER: header} if header else {})
+    if isinstance(value, NewHeader):
+        changed = NewHeader(changed)
+        changed.stored_bytes = value.stored_bytes
+    return changed
 
 
 def without_fields(fields: dict[str, Any], *names: str) -> dict[str, Any]:
@@ -102,9 +107,23 @@ def without_fields(fields: dict[str, Any], *names: str) -> dict[str, Any]:
 # --- what a run writes --------------------------------------------------------------------------
 
 
+def with_new_header(task: Task, header: dict[str, Any]) -> dict[str, Any]:
+    """Return the value of a job with another header, for a change of its task. Large arguments are not sent again."""
+    if not isinstance(task.value, dict):
+        return {HEADER: header}
+    value = NewHeader(task.value)
+    value[HEADER], value.stored_bytes = header, len(task.value_json or b"")
+    return value
+
+
+def same_value(task: Task) -> dict[str, Any]:
+    """Return the value of a job as it is, for :func:`with_header` and a change of its task."""
+    return with_new_header(task, header_of(task))
+
+
 def base_value(task: Task) -> dict[str, Any]:
     """Return the value to which a run adds its progress: the claimed value without the temporary fields."""
-    return {**task.value, HEADER: without_fields(header_of(task), *TEMPORARY_FIELDS)}
+    return with_new_header(task, without_fields(header_of(task), *TEMPORARY_FIELDS))
 
 
 def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
@@ -115,8 +134,7 @@ def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
 
 def move_to_done(task: Task, queue: str, keep_ms: int, /, **header: object) -> Change:
     """Return the change that moves a job to the done queue for ``keep_ms``, with ``header`` added to its header."""
-    value = task.value if isinstance(task.value, dict) else {}
-    value = {**value, HEADER: {**without_fields(header_of(task), *TEMPORARY_FIELDS), **header}}
+    value = with_new_header(task, {**without_fields(header_of(task), *TEMPORARY_FIELDS), **header})
     return task.change(queue=done_queue(queue), delay=keep_ms / 1_000, value=value, err="")
 
 
@@ -136,7 +154,7 @@ def failed_value(task: Task) -> object:
     header = header_of(task)
     if header.keys().isdisjoint(TEMPORARY_FIELDS):
         return UNSET
-    return {**task.value, HEADER: without_fields(header, *TEMPORARY_FIELDS)}
+    return base_value(task)
 
 
 def incompatible_ms(task: Task) -> int:
@@ -149,4 +167,4 @@ def incompatible_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the value for an incompatible job. ``fields`` has the header fields that this run has set."""
     header = header_of(task)
     since_ms = task.modified - incompatible_ms(task)
-    return {**task.value, HEADER: {**header, INCOMPATIBLE_SINCE: since_ms, **fields}}
+    return with_new_header(task, {**header, INCOMPATIBLE_SINCE: since_ms, **fields})

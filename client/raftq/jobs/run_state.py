@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS
-from raftq.client.calls import change_document, delete_document, insert_document
+from raftq.client.calls import NodeLimits, change_document, delete_document, insert_document
 from raftq.client.sync_client import bridge_of
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
@@ -21,8 +21,6 @@ from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
 from raftq.model.task_logs import add_emits, add_log_parts
 from raftq.model.tasks import Insert, Modification, Task, versions_of
-from raftq.model.values import MAX_VALUE_BYTES
-from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.job_header import HEADER
@@ -30,9 +28,9 @@ from raftq.worker.completions import with_lists
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction, channel_of
 
-# These limits leave room for the job's own task with its result, and for the rest of the request.
+# The limits leave room for the job's own task with its result, and for the rest of the request.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
-MAX_ADDED_BYTES: Final = MAX_BODY_BYTES - MAX_VALUE_BYTES - 4096
+_OWN_BYTES: Final = 4096
 
 
 class FinalCommitSize:
@@ -42,7 +40,7 @@ class FinalCommitSize:
         self._operations = 0
         self._bytes = 0
 
-    def add(self, modification: Modification) -> None:
+    def add(self, modification: Modification, limits: NodeLimits) -> None:
         """Add a modification to the total.
 
         Raises:
@@ -52,26 +50,27 @@ class FinalCommitSize:
         count = self._operations + sum(
             len(getattr(modification, field.name)) for field in fields(modification)
         )
-        size_bytes = self._bytes + _size_of(modification)
-        if count > MAX_ADDED_OPERATIONS or size_bytes > MAX_ADDED_BYTES:
+        size_bytes = self._bytes + _size_of(modification, limits.value_bytes)
+        max_bytes = max(limits.body_bytes - limits.value_bytes - _OWN_BYTES, limits.body_bytes // 2)
+        if count > MAX_ADDED_OPERATIONS or size_bytes > max_bytes:
             raise ValueError(
-                f"at its end, a job can enqueue or change {MAX_ADDED_OPERATIONS} others at most, of {MAX_ADDED_BYTES / 2**20:.0f} MiB together:"
+                f"at its end, a job can enqueue or change {MAX_ADDED_OPERATIONS} others at most, of {max_bytes / 2**20:.0f} MiB together:"
                 " enqueue a few jobs that enqueue the others"
             )
         self._operations, self._bytes = count, size_bytes
 
 
-def _size_of(modification: Modification) -> int:
+def _size_of(modification: Modification, max_value_bytes: int) -> int:
     """Return the size of a modification in a request, in bytes."""
     request = ModifyRequest(
-        inserts=[insert_document(insert, MAX_VALUE_BYTES) for insert in modification.inserts],
-        changes=[change_document(change, MAX_VALUE_BYTES) for change in modification.changes],
+        inserts=[insert_document(insert, max_value_bytes) for insert in modification.inserts],
+        changes=[change_document(change, max_value_bytes) for change in modification.changes],
         deletes=[delete_document(delete) for delete in modification.deletes],
         depends=versions_of(modification.depends),
     )
     add_docs(
         request,
-        MAX_VALUE_BYTES,
+        max_value_bytes,
         modification.doc_inserts,
         modification.doc_changes,
         modification.doc_deletes,
@@ -79,7 +78,7 @@ def _size_of(modification: Modification) -> int:
         modification.doc_leases,
     )
     add_log_parts(
-        request, MAX_VALUE_BYTES, modification.appends, modification.trims, modification.posts
+        request, max_value_bytes, modification.appends, modification.trims, modification.posts
     )
     add_emits(request, modification.emits)
     return len(formats.encode(request, "json"))
@@ -124,7 +123,7 @@ class RunState:
         if self._base_value is None:
             self._base_value = job_state.base_value(self.task)
         header = {**self._base_value[HEADER], **self.new_fields}
-        self.context.change_value({**self._base_value, HEADER: header})
+        self.context.change_value(job_state.with_new_header(self.task, header))
 
     def after_commit(self, callback: Callable[[Any, BaseException | None], None]) -> None:
         """Set the run's ``HandlerChannel.after_commit``."""
@@ -152,7 +151,7 @@ class RunState:
     def _add_to_size(self, modification: Modification) -> None:
         """Refuse now what the node would refuse when the work is done."""
         try:
-            self._size.add(modification)
+            self._size.add(modification, self.channel.node_limits)
         except ValueError as error:
             raise Reject(str(error)) from error
 

@@ -8,6 +8,7 @@
 """
 
 import logging
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from dataclasses import replace
 from functools import partial
@@ -15,8 +16,8 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
-from raftq.client.async_client import AsyncClient
-from raftq.errors import InvalidRequest, RaftqError, TooLarge
+from raftq.client.async_client import AsyncClient, calls_of
+from raftq.errors import InvalidRequest, TooLarge
 from raftq.jobs import job_state, results
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.definition import spec_of
@@ -28,9 +29,10 @@ from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.codec import InvalidValue
 from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.tasks import Change, Modification, Task
-from raftq.model.values import MAX_VALUE_BYTES, TOO_LARGE_ADVICE, encode_value
+from raftq.model.values import check_size, encode_json
 from raftq.wire.job_header import InvalidHeader, read_header
 from raftq.worker.completions import Completion, done_with
+from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 
@@ -54,8 +56,12 @@ class Run:
         self._reported: object = UNSET  # for the parent, or the history of a job that is not kept
         self.parent_ids = self._header.jobs
         """The ids of the parents: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
-        self.is_large = False
-        """Whether the result is larger than the default limit of nodes."""
+        self._result_bytes = 0
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the result is so large that a node may refuse it."""
+        return self._result_bytes > MAX_PAYLOAD_BYTES
 
     def current_job(self) -> CurrentJob:
         """Return the object that ``raftq.current_job()`` gives."""
@@ -148,30 +154,18 @@ class Run:
         if self._keep_ms is None:
             return
         try:
-            encode_value(self._move_to_done(self._keep_ms).value)
-        except TooLarge:
-            self.is_large = True
+            self._result_bytes = len(encode_json(self._result, sys.maxsize))
         except InvalidRequest as error:  # such as infinity
             raise Reject(f"the function has run, but {error}") from error
 
     async def check_result_size(self, client: AsyncClient) -> None:
-        """Check with a dry run that the node accepts a large result, while the middlewares can still see an error."""
-        assert self._keep_ms is not None
-        change = self._move_to_done(self._keep_ms)
+        """Check that the node accepts a large result, while the middlewares can still see an error."""
+        calls = calls_of(client)
+        limits = await calls.learn_limits()
         try:
-            await client.modify(changes=[change], dry_run=True)
+            check_size(self._result_bytes, min(limits.value_bytes, calls.max_value_bytes))
         except TooLarge as error:
-            why = str(error)
-            if (
-                error.limit_name == "max_body_bytes"
-            ):  # the node has refused the request without reading the value
-                why = f"it exceeds max_value_bytes ({MAX_VALUE_BYTES} by default)"
-            advice = "" if TOO_LARGE_ADVICE in why else f". {TOO_LARGE_ADVICE}"
-            raise Reject(
-                f"the function has run, but its result is too large: {why}{advice}"
-            ) from error
-        except RaftqError as error:
-            _log.debug("%s: cannot check whether the result is too large: %s", self._task.id, error)
+            raise Reject(f"the function has run, but its result is too large: {error}") from error
 
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""

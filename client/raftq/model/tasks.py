@@ -19,6 +19,7 @@ from raftq.model.values import cached_value, decode_json
 from raftq.wire import documents
 from raftq.wire.documents import Lost, Posted
 from raftq.wire.durations import Duration, duration_ms
+from raftq.wire.job_header import with_header_text
 
 T = TypeVar("T")
 
@@ -57,6 +58,9 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
     ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as its inbox gets a message.
     The tasks of a queue that were claimed as one batch have the same ``batch``. For ``max_batch``, see :meth:`change`.
+
+    If a listing leaves the value out because of ``max_value_bytes``, ``value_size`` has its bytes, and ``value_start`` the
+    beginning of a large JSON value.
 
     ``kind`` is ``task``, ``job`` or ``workflow``. ``reason_code`` is the cause of ``cancelled``, or else of ``err``:
     ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
@@ -101,6 +105,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     duplicate: bool = False
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
+    value_size: int = 0
+    value_start: str = ""
 
     # The hash that msgspec 0.23 generates would fail, because its Raw is not hashable. See
     # tests/unit/client/test_client_tasks.py.
@@ -200,7 +206,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         ``seen`` is the end of the task's inbox when you last read it: the change fails if a message has arrived since. With
         ``suspend`` it succeeds, and any further message makes the task ready. ``status`` is JSON of up to 32 KiB, which
         :meth:`AsyncClient.logs` returns. ``result`` is for the parent and the history of a task that ends: a dict such
-        as ``{"value": 7}``, of up to 300 KiB.
+        as ``{"value": 7}``, up to the size of a value.
 
         ``snooze`` holds back the task's ``"group"`` or ``"queue"`` for the ``delay``, as the ``scope`` of
         :class:`~raftq.Snooze` does. You must have claimed the task.
@@ -458,6 +464,9 @@ def complete_reply(
         old = before or answered  # ``before`` is None for a change that was not made from a task
         task = with_value(answered, old)
         task = with_value(task, change)
+        if not isinstance(change.job_header, UnsetType) and task.value_json:
+            text = with_header_text(bytes(task.value_json), bytes(change.job_header))
+            task = msgspec.structs.replace(task, value_json=Raw(text))
         changed.append(with_err(task, old.err if change.err is UNSET else change.err))
     modified.changed = changed
     modified.docs_inserted = list(map(with_doc_value, modified.docs_inserted, request.doc_inserts))

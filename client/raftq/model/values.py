@@ -16,8 +16,8 @@ from msgspec import UNSET, Raw, UnsetType
 
 from raftq.errors import InvalidRequest, TooLarge
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
+from raftq.wire.sizes import MAX_VALUE_BYTES
 
-MAX_VALUE_BYTES: Final = 2**20  # a node's default limit for one value
 TOO_LARGE_ADVICE: Final = "Store the data elsewhere, and pass a reference"
 _BINARY: Final = (bytes, bytearray, memoryview)
 
@@ -68,7 +68,7 @@ def encode_value(
     """
     if isinstance(value, _BINARY):
         data = bytes(value)
-        _check_size(len(data), max_bytes)
+        check_size(len(data), max_bytes)
         return UNSET, data
     return encode_json(value, max_bytes), UNSET
 
@@ -76,15 +76,22 @@ def encode_value(
 def encode_json(value: object, max_bytes: int = MAX_VALUE_BYTES) -> Raw:
     """Return the JSON text of a value. Raises as :func:`encode_value`."""
     text = _encode_json(value)
-    _check_size(len(text), max_bytes)
+    check_size(len(text), max_bytes)
     return Raw(text)
 
 
 def encode_payload(value: object) -> Raw:
-    """Like :func:`encode_json`, for what a journal or a stream takes. No setting changes that limit."""
+    """Like :func:`encode_json`, for a signal or a stream's chunk. No setting changes that limit."""
     text = _encode_json(value)
-    _check_size(len(text), MAX_PAYLOAD_BYTES, "max_payload_bytes")
+    check_size(len(text), MAX_PAYLOAD_BYTES, "max_payload_bytes")
     return Raw(text)
+
+
+class NewHeader(dict[str, Any]):
+    """The value of a job in which only the header differs from the stored one. A large one is sent as just its header."""
+
+    stored_bytes = 0
+    """The size of the stored value."""
 
 
 class cached_value(cached_property[Any]):  # noqa: N801 - a decorator
@@ -137,10 +144,13 @@ def _to_plain_without_raw(value: object) -> object:
     return None if isinstance(value, Raw) else to_plain(value)  # a Raw is JSON text already
 
 
-def _check_size(size_bytes: int, max_bytes: int, limit_name: str = "max_value_bytes") -> None:
+def check_size(size_bytes: int, max_bytes: int, limit_name: str = "max_value_bytes") -> None:
+    """Raise ``TooLarge`` if a value exceeds a limit."""
     if size_bytes > max_bytes:
+        # A node's limit may be lower than the maximum.
+        limit = f"at most {max_bytes}" if max_bytes == MAX_VALUE_BYTES else max_bytes
         error = TooLarge(
-            f"the value has {size_bytes} bytes; the limit {limit_name} is {max_bytes}. {TOO_LARGE_ADVICE}"
+            f"the value has {size_bytes} bytes; the limit {limit_name} is {limit}. {TOO_LARGE_ADVICE}"
         )
         error.limit, error.limit_name = max_bytes, limit_name
         raise error

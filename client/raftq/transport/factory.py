@@ -25,7 +25,6 @@ def resolve_target(
 
 def open_transport(
     urls: str | Sequence[str] | None,
-    max_body_bytes: int,
     timeouts: Timeouts | None = None,
     credentials: Credentials | None = None,
 ) -> Transport:
@@ -38,7 +37,7 @@ def open_transport(
     secret_of(credentials)  # report an unusable token now, not at the first call
     detector = FailureDetector() if len(addresses) > 1 else None
     channels = [_create_channel(address, credentials, detector) for address in addresses]
-    return Failover(channels, max_body_bytes=max_body_bytes, timeouts=timeouts)
+    return Failover(channels, timeouts=timeouts)
 
 
 def _create_channel(

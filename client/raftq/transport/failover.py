@@ -28,10 +28,12 @@ from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.transport.failed_attempts import FailedAttempts, is_node_specific
 from raftq.wire.documents import ClaimRequest, Document, ForgetRequest
 from raftq.wire.formats import MalformedError, decode, encode
+from raftq.wire.membership import ClusterReply, ClusterRequest
+from raftq.wire.sizes import LARGE_BYTES, MAX_ENVELOPE_BYTES
 
 R = TypeVar("R")
 
-MAX_BODY_BYTES: Final = 4 * 2**20  # a node's default limit for one request
+LIMITS_S: Final = 2.0  # how long a large request waits to learn the node's limit
 
 # How many calls of unknown outcome are remembered, in case they are retried.
 MAX_UNKNOWN_CALLS: Final = 1_000
@@ -62,7 +64,6 @@ class Failover:
         channels: Sequence[Channel],
         *,
         timeouts: Timeouts | None = None,
-        max_body_bytes: int = MAX_BODY_BYTES,
     ) -> None:
         self._channels = list(channels)
         # Keeps the retries of a call within one cluster, because another cluster does not know its idempotency key.
@@ -74,7 +75,6 @@ class Failover:
         # The key of a claim in flight -> its node, where a ``forget`` ends its wait.
         self._claims: dict[str, int] = {}
         self._timeouts = timeouts or Timeouts()
-        self._max_body_bytes = max_body_bytes
         self._is_closed = False
 
     async def call(
@@ -87,12 +87,12 @@ class Failover:
         wait_s: float = 0.0,
     ) -> CallResult[R]:
         """Send a request with retries; see :class:`~raftq.transport.api.Transport`."""
-        body = self._encode_body(document)
-        began_at = monotonic()
-        deadline = began_at + timeout_s + wait_s
+        body, began_at = encode(document, "json"), monotonic()
+        deadline, try_s = began_at + timeout_s + wait_s, self._try_s(body) + wait_s
         # None until an attempt has failed, in this call or in an earlier call with the same idempotency key.
         failures = self._earlier_attempts(document, began_at) if self._unknown_calls else None
-        try_s = self._timeouts.try_s + wait_s
+        if len(body) > MAX_ENVELOPE_BYTES and failures is None:
+            await self._check_size(body, min(LIMITS_S, timeout_s / 4))
         if self._clusters is not None and began_at >= self._clusters.search_at:
             await self._begin_move(self._clusters)
         claim_key = document.idempotency_key if isinstance(document, ClaimRequest) else ""
@@ -158,7 +158,7 @@ class Failover:
     def _rest_of_wait(self, document: Document, until: float) -> tuple[bytes, float]:
         """Return the body and the timeout for the retry of a long poll, which ends when the first attempt would have."""
         wait_ms = max(1, round((until - monotonic()) * 1_000))  # 0 would be another kind of request
-        body = self._encode_body(replace(document, wait_ms=wait_ms))
+        body = encode(replace(document, wait_ms=wait_ms), "json")
         return body, self._timeouts.try_s + wait_ms / 1_000
 
     async def close(self) -> None:
@@ -197,16 +197,25 @@ class Failover:
             raise MisuseError("the client is closed")
         return self._channels[position]
 
-    def _encode_body(self, document: Document) -> bytes:
-        body = encode(document, "json")
-        if len(body) > self._max_body_bytes:
-            limit = self._max_body_bytes
+    def _try_s(self, body: bytes) -> float:
+        """Return the timeout of one attempt, which grows by a second for each MiB."""
+        return self._timeouts.try_s + len(body) // LARGE_BYTES
+
+    async def _check_size(self, body: bytes, timeout_s: float) -> None:
+        """Raise TooLarge if a node says that it would refuse a body. It may close the connection instead of reading it."""
+        try:
+            node = (
+                await self.call("cluster", ClusterRequest(), ClusterReply, timeout_s=timeout_s)
+            ).reply
+        except RaftqError:
+            return  # the request itself will fail in the same way, or succeed
+        if len(body) > node.max_body_bytes:
             error = TooLarge(
-                f"the request has {len(body)} bytes; the limit max_body_bytes is {limit}"
+                f"the request has {len(body)} bytes; the limit max_body_bytes is {node.max_body_bytes},"
+                f" and max_value_bytes is {node.max_value_bytes}"
             )
-            error.limit, error.limit_name = limit, "max_body_bytes"
+            error.limit, error.limit_name = node.max_body_bytes, "max_body_bytes"
             raise error
-        return body
 
     def _is_worth_retrying(self, error: RaftqError, failures: FailedAttempts) -> bool:
         """Return whether another attempt, at this or another node, could succeed."""

@@ -8,6 +8,8 @@ If nothing arrives for ``QUIET_S``, it pings the node, and if nothing arrives fo
 connection. A call with a shorter timeout would be over before that, and the next call would use the dead connection
 again. So the sweep also aborts the connection if a call times out and nothing has arrived since it was sent.
 
+A large request takes a second connection, so that renewals do not wait behind it.
+
 If the node cannot serve, its connection is *retired*: new calls use a new one, and it closes when its calls have ended.
 
 :mod:`raftq.wire.text` has the format. Retries and other nodes are left to :mod:`raftq.transport.failover`.
@@ -37,6 +39,7 @@ from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, is_outage, 
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.upload_progress import UploadProgress
 from raftq.transport.urls import Address
+from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.text import (
     CONNECTION_RID,
     FramingError,
@@ -51,6 +54,7 @@ CONNECT_S: Final = 3.0  # the connect timeout; a node on the same continent need
 NEXT_ADDRESS_S: Final = 0.25
 MIN_SWEEP_S: Final = 0.02  # the shortest time between sweeps, and so the precision of deadlines
 MAX_UNSENT_BYTES: Final = 1024 * 1024  # new calls wait while the write buffer is above this size
+LARGE_QUIET_S: Final = 5.0  # both times for large requests, during which a node answers no ping
 _HTTP_START: Final = b"HTTP/"
 _REPLY_START: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a request id and a space
 _RECEIVE_BYTES: Final = 64 << 10
@@ -80,7 +84,9 @@ class TextChannel:
         quiet_s: float = QUIET_S,
         pong_s: float = PONG_S,
         detector: FailureDetector | None = None,
+        takes_large: bool = False,
     ) -> None:
+        self._takes_large = takes_large
         self._detector = detector or FailureDetector()
         self._address = address
         self._credentials = credentials
@@ -92,6 +98,7 @@ class TextChannel:
         self._retired: list[_Connection] = []
         self._connecting: asyncio.Task[_Connection] | None = None
         self._is_closed = False
+        self._for_large: TextChannel | None = None
 
     @property
     def name(self) -> str:
@@ -111,6 +118,8 @@ class TextChannel:
 
     async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
         """Try a call once; see :class:`~raftq.transport.api.Channel`. The log index is 0, because the body has it."""
+        if len(body) > LARGE_BYTES and not self._takes_large:
+            return await self._send_large(verb, body, timeout_s)
         if running_loop() is None:
             deadline = monotonic() + timeout_s
             if (answer := self._send_from_caller(verb, body, timeout_s)) is not None:
@@ -133,14 +142,31 @@ class TextChannel:
             connection.retire()
         raise error
 
+    async def _send_large(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
+        await enter_loop()
+        if self._is_closed:
+            raise MisuseError("the client is closed")
+        self._for_large = self._for_large or TextChannel(
+            self._address,
+            self._credentials,
+            quiet_s=LARGE_QUIET_S,
+            pong_s=LARGE_QUIET_S,
+            takes_large=True,
+        )
+        return await self._for_large.send(verb, body, timeout_s)
+
     def disconnect_if_idle(self) -> None:
-        """Give up the connection unless a call uses it."""
+        """Give up the connections that no call uses."""
+        if self._for_large is not None:
+            self._for_large.disconnect_if_idle()
         if self._connection is not None:
             self._connection.abort_if_idle()
 
     async def close(self) -> None:
         """Close the connection."""
         self._is_closed = True
+        if self._for_large is not None:
+            await self._for_large.close()
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait({self._connecting})

@@ -50,7 +50,6 @@ LogName = Literal["journal", "inbox"]
 StreamMark = Literal["", "retry", "discard", "keep"]
 SignalName = Annotated[str, Meta(min_length=1, max_length=200)]
 MAX_STATUS_BYTES = 32 * 1024
-MAX_RESULT_BYTES = 300 * 1024
 JobState = Literal[
     "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "finished", "cancelled"
 ]  # fmt: skip
@@ -129,6 +128,9 @@ class Task(TopLevelReply, kw_only=True):
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
+    # In place of a value above the listing's ``max_value_bytes``: its bytes, and how its JSON begins if it is large.
+    value_size: int | UnsetType = UNSET
+    value_start: str | UnsetType = UNSET
 
 
 # --- claim -------------------------------------------------------------------------------------
@@ -230,6 +232,9 @@ class Change(Document):
     do not hold it, it gets the cancellation in its inbox instead, and runs its compensations. Only its holder can move such
     a workflow, change its value or delete it, unless you give ``force``.
 
+    Instead of a ``value``, ``job_header`` replaces only the field ``#`` of a job's value, so that large arguments are not
+    written again. It has no effect on a value that is not a JSON object.
+
     ``reason_code`` tells programs the cause of ``cancel``, or else of ``err``. It lasts as long as that text.
 
     ``seen`` is the end of the task's inbox when you last read it. If a message has arrived since, the change is refused. With
@@ -252,6 +257,7 @@ class Change(Document):
     lease_ms: LeaseMs | UnsetType = UNSET
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
+    job_header: Raw | UnsetType = UNSET
     attempt: Attempt | UnsetType = UNSET
     priority: Priority | UnsetType = UNSET
     err: str | UnsetType = UNSET
@@ -281,7 +287,7 @@ class Delete(Target):
     """A task to delete. ``force`` and ``seen`` are as in a change.
 
     ``result`` says how the task has ended, for its parent and for the job history; nothing else keeps it. It is an
-    object of up to 300 KiB. The history shows its member ``value``. If ``truncated`` is true, that is a string with the
+    object of up to 16 MiB. The history shows its member ``value``. If ``truncated`` is true, that is a string with the
     start of the result's JSON text. ``omitted`` says why there is no value; the node sets it in place of a result
     that it cannot accept.
     """
@@ -616,6 +622,7 @@ class TaskRequest(Document):
     id: Id
     newer_than: Annotated[int, Meta(ge=-1, le=2**31 - 1)] = -1
     while_in: Annotated[str, Meta(max_length=256)] = ""
+    max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31  # as in a list of tasks
     wait_ms: WaitMs = 0
     consistency: Literal["linearizable", "stale"] = "linearizable"
 

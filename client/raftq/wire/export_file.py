@@ -29,7 +29,7 @@ FORMAT: Final = 2
 _DEVELOPMENT_FORMAT: Final = 1  # of builds before 0.1
 MEDIA_TYPE: Final = "application/octet-stream"
 # The largest payload of one frame; several times the size of the largest operation.
-MAX_PAYLOAD_BYTES: Final = 64 * 2**20
+MAX_PAYLOAD_BYTES: Final = 72 * 2**20
 _CHECKSUM_BYTES: Final = 16
 _HEADER, _PART, _FOOTER, _ERROR = 1, 2, 3, 4
 _KIND_AND_LENGTH: Final = Packing("<BI")

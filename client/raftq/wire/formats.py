@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 # For ``bytes.translate``: keep only quotes and brackets, and turn the brackets into the signed bytes 1 and -1.
 _BRACKET_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_SLICE_BYTES: Final = 128 * 2**10
+_NO_BACKSLASH: Final = re.compile(rb"[^\\]")
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b'"[{]}'))
 # Field name -> the name of its size limit, for the error about a text that is too long.
 _LIMITS: Final = {
@@ -174,13 +176,23 @@ def value_to_json(raw: msgspec.Raw, fmt: Format) -> bytes:
 
 def check_nesting(text: bytes, max_depth: int) -> None:
     """Raise ``MalformedError`` if a JSON text has more than ``max_depth`` levels of arrays and objects."""
-    if len(text) <= max_depth or text.count(b"[") + text.count(b"{") <= max_depth:
+    if len(text) <= max_depth or (
+        len(text) <= _SLICE_BYTES and text.count(b"[") + text.count(b"{") <= max_depth
+    ):
         return
-    # No loop in Python, because a request can have millions of brackets.
-    unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
-    outside_strings = unescaped.translate(_BRACKET_STEPS, _OTHER_BYTES).split(b'"')[::2]
-    if max(accumulate(array("b", b"".join(outside_strings)), initial=0)) > max_depth:
-        raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
+    # No loop over bytes in Python, because a request can have millions of brackets. Slices let other threads run.
+    start = depth = quotes = 0
+    while start < len(text):
+        unescaped = _NO_BACKSLASH.search(text, start + _SLICE_BYTES)  # never end within an escape
+        end = len(text) if unescaped is None else unescaped.end()
+        piece, start = text[start:end], end
+        if b"\\" in piece:
+            piece = piece.replace(b"\\\\", b"").replace(b'\\"', b"")
+        sections = piece.translate(_BRACKET_STEPS, _OTHER_BYTES).replace(b'""', b"").split(b'"')
+        steps = b"".join(sections[quotes % 2 :: 2])  # those outside strings
+        if max(accumulate(array("b", steps), initial=depth)) > max_depth:
+            raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
+        depth, quotes = depth + 2 * steps.count(1) - len(steps), quotes + len(sections) - 1
 
 
 def _check_json_compatible(value: Any) -> None:

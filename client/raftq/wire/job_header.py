@@ -8,13 +8,15 @@ releases.
 from typing import Any, Final, TypedDict
 
 import msgspec
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 from raftq.wire.documents import Id, TimeMs
 
 HEADER: Final = "#"
 META: Final = "meta"
 VALIDATED: Final = "validated"
+# A job with a larger value gets a new header through ``Change.job_header``. Writing it whole spares each read the merge.
+MAX_REWRITTEN_BYTES: Final = 64 * 2**10
 
 
 class ValueMeta(TypedDict, total=False):
@@ -75,3 +77,13 @@ def decode_header(fields: object) -> JobHeader:
         return msgspec.convert(fields, JobHeader, strict=False)
     except msgspec.ValidationError as error:
         return InvalidHeader(reason=f'the field "{HEADER}" of the value is invalid: {error}')
+
+
+def with_header_text(value: bytes, header: bytes) -> bytes:
+    """Return the JSON of a job's value with the JSON ``header`` as its header. Any other value stays as it is."""
+    try:
+        fields = msgspec.json.decode(value, type=dict[str, Raw])
+        fields[HEADER] = msgspec.json.decode(header, type=Raw)  # an import does not check it
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        return value
+    return msgspec.json.encode(fields)

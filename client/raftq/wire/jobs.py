@@ -75,6 +75,7 @@ class JobsRequest(JobFilter):
     text: SearchText = ""
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     omit_values: bool = False
+    max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31  # as in a list of tasks
 
 
 class JobsReply(TopLevelReply, kw_only=True):

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import Document, Reply, TopLevelReply
+from raftq.wire.sizes import DEFAULT_VALUE_BYTES, body_limit
 
 MemberId = Annotated[str, Meta(min_length=1, max_length=64)]
 PeerAddress = Annotated[str, Meta(min_length=3, max_length=320)]
@@ -77,6 +78,9 @@ class ClusterReply(Reply):
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # less urgent than warnings
     is_crowded: bool = False
+    # The responding node's limits for one value and one request.
+    max_value_bytes: int = DEFAULT_VALUE_BYTES
+    max_body_bytes: int = body_limit(DEFAULT_VALUE_BYTES)
 
 
 class AddMemberRequest(Document):

@@ -33,7 +33,7 @@ DeliveryState: TypeAlias = Literal[SignalState, "stalled", "conflict", "unknown"
 
 
 class WorkflowStart(Document):
-    """How a workflow starts. ``arguments`` are by name, at most 256 KiB as JSON. The rest is as in an insert."""
+    """How a workflow starts. ``arguments`` are by name, at most 16 MiB as JSON. The rest is as in an insert."""
 
     arguments: dict[str, Any] = field(default_factory=dict)
     delay_ms: DurationMs = 0
@@ -44,7 +44,7 @@ class WorkflowStart(Document):
 
 
 class StartWorkflowRequest(WorkflowStart, kw_only=True):
-    """Start a workflow with its ``arguments`` by name, at most 256 KiB as JSON.
+    """Start a workflow with its ``arguments`` by name, at most 16 MiB as JSON.
 
     While a workflow with ``key`` runs or is kept, nothing starts, and the response has that workflow's id.
     """

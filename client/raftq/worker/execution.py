@@ -31,7 +31,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Literal, Protocol
 
-from raftq.client.async_client import AsyncClient
+from raftq.client.async_client import AsyncClient, calls_of
 from raftq.errors import DependencyError, Overloaded
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Task
@@ -129,6 +129,7 @@ class TaskRun:
     def __init__(self, services: WorkerServices, task: Task, claimed_s: float) -> None:
         self.lease = services.leases.hold(task, claimed_s)
         self.lease.channel.new_stream = services.new_stream
+        self.lease.channel.node_limits = calls_of(services.client).node_limits
         self._context_vars = services.contexts.new(task)
         self._log = TaskLog(task, self._context_vars)
         self.phase: Phase = "unstarted"

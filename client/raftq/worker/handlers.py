@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from msgspec import UNSET
 
+from raftq.client.calls import NodeLimits
 from raftq.errors import DependencyError
 from raftq.model.tasks import Modification, Task
 from raftq.worker.attempt_threads import AttemptThreads
@@ -40,6 +41,9 @@ class RunningSteps(Protocol):
         """Record the blocked steps as failed. Only for a worker that is about to exit: a retry can then begin."""
 
 
+_DEFAULT_LIMITS: Final = NodeLimits()
+
+
 class HandlerChannel:
     """What a running handler and its worker tell each other. Any thread of the handler may use it.
 
@@ -60,6 +64,7 @@ class HandlerChannel:
         "latest_status",
         "latest_value",
         "new_stream",
+        "node_limits",
         "on_id_conflict",
         "steps",
         "streams",
@@ -84,6 +89,7 @@ class HandlerChannel:
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
         self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
+        self.node_limits = _DEFAULT_LIMITS  # likewise
         self.streams: list[StreamWriter] = []  # see ``stream_writer``
         self.steps: RunningSteps | None = None
         self.has_progressed = False  # whether this run of a job has set its progress

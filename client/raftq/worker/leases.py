@@ -36,11 +36,12 @@ from msgspec import UNSET, UnsetType
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, OutcomeUnknown, PermissionDenied, RaftqError
 from raftq.model.tasks import Change, Renewed, Task
-from raftq.model.values import encode_value
+from raftq.model.values import NewHeader, encode_value
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.wire.documents import Lost
+from raftq.wire.job_header import MAX_REWRITTEN_BYTES
 from raftq.worker import os_threads
 from raftq.worker.alarm import Alarm
 from raftq.worker.handlers import Context, channel_of
@@ -70,6 +71,7 @@ MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request 
 WATCH_S: Final = 0.5  # the interval between reads of the watched tasks
 WRITE_S: Final = 1.0  # the interval between writes of a task's value
 WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
+COPIES_PER_WRITE: Final = 50  # how much cheaper it is to copy a value in memory than to write it
 
 _log = logging.getLogger("raftq.worker")
 
@@ -657,7 +659,11 @@ def _write_of(lease: Lease) -> _Write:
 def _value_bytes(lease: Lease) -> int:
     """Return the size of the task's current value, as an estimate for the size of the next one."""
     value = lease.task.value_json
-    return 0 if isinstance(value, UnsetType) else len(value)
+    size_bytes = 0 if isinstance(value, UnsetType) else len(value)
+    is_header = isinstance(lease.channel.latest_value, NewHeader)
+    if is_header and size_bytes > MAX_REWRITTEN_BYTES:  # it is not sent, but this worker copies it
+        return size_bytes // COPIES_PER_WRITE
+    return size_bytes
 
 
 def _lost_tasks(error: DependencyError) -> list[Lost]:

@@ -1,15 +1,19 @@
 """One attempt of a step, on the worker's own event loop or in a thread. Its outcome is an event for the journal."""
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, NoReturn
 
+from msgspec import Raw
 from msgspec.structs import replace
 
+from raftq.client.async_client import calls_of
 from raftq.errors import MisuseError
 from raftq.jobs.config import JobConfig
 from raftq.jobs.current import CurrentJob
@@ -19,6 +23,7 @@ from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.jobs.streams import encode_chunk
+from raftq.model.values import check_size
 from raftq.transport.backoff import Backoff
 from raftq.wire.journal import entries as wire
 from raftq.worker.attempt_threads import AttemptThreads
@@ -261,10 +266,65 @@ class Attempt:
         try:
             encoded, meta = self._step.codec.encode_result(result)
             to_raw(meta)  # refuses what does not fit into an entry
-            return wire.Done(command.number, to_raw(encoded), meta or None)
+            return wire.Done(command.number, await self._checked(encoded), meta or None)
         except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
             error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
+            if command.prepare_undo is not None:
+                error.add_note(await self._undo_now(command.prepare_undo, result))
             return self._failed(error)
+
+    async def _checked(self, result: object) -> Raw:
+        """Return an encoded result as JSON. Raise as ``to_raw`` if the node would refuse it."""
+        calls = calls_of(self._environment.services.client)
+        text = to_raw(result, calls.max_value_bytes)
+        if len(text) > wire.MAX_PAYLOAD_BYTES:  # every node takes a smaller one
+            with suppress(asyncio.CancelledError):  # the function has ended, so its result counts
+                await calls.learn_limits()
+            check_size(len(text), calls.node_limits.value_bytes)
+        return text
+
+    async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
+        """Run the undo of a step whose result is only in memory, with the step's retries. Return a note on its outcome."""
+        failures, key = 0, f"{self._command.key}.undo"
+        self._deadlines = None
+        while True:
+            try:
+                self._step = prepare(result)
+                running_step.set(dataclasses.replace(current_step(), key=key, attempt=failures))
+                await self._call_undo()
+            except BaseException as error:  # noqa: BLE001 - every failure becomes a note
+                if self._interruption is not None or self._step.is_final(
+                    only_error(error), failures
+                ):
+                    return f"its undo has failed, and will not run again: {headline(error)}"
+            else:
+                return "its undo has run"
+            try:
+                await asyncio.sleep(self._backoff_s(failures))  # real time, like a step's timeout
+            except asyncio.CancelledError:
+                return "its undo was interrupted, and will not run again"
+            failures += 1
+
+    async def _call_undo(self) -> None:
+        """Call ``_step`` with a timeout of its own, instead of that of the step that it undoes."""
+        self._call = None
+        if self._timer is not None and self._interruption is None:
+            self._timer.cancel()
+        if (timeout_s := self._step.config.timeout_s) and self._interruption is None:
+            error = TimeoutError(f"the undo of {self._command.row.name} timed out")
+            self._timer = self._loop.call_later(timeout_s, self._interrupt, error)
+        try:
+            await self._threads.await_(
+                self._call_async() if self._step.is_async else self._call_in_thread()
+            )
+        finally:
+            self._call = None
+            if self._timer is not None and self._interruption is None:
+                self._timer.cancel()
+
+    def _backoff_s(self, failures: int) -> float:
+        backoff_s = self._step.config.backoff_s
+        return Backoff(RETRY_S if backoff_s is None else backoff_s, MAX_RETRY_S).delay_s(failures)
 
     def state(self) -> RunState:
         """Return the workflow's job, for middlewares, and for an ``enqueue`` or ``result`` in the step."""
@@ -324,7 +384,6 @@ class Attempt:
 
     def _event_for(self, error: BaseException) -> wire.Event:
         number, failures = self._command.number, self._command.failures
-        config = self._step.config
         if self._is_stopped:
             return wire.Stopped(number)
         if self._interruption is not None:
@@ -341,10 +400,7 @@ class Attempt:
             return wire.Retry(number, error.delay_ms, snooze_reason=snooze_reason(error))
         pause_ms = error.delay_ms if isinstance(error, RetryError) else None
         if pause_ms is None:
-            backoff = Backoff(
-                RETRY_S if config.backoff_s is None else config.backoff_s, MAX_RETRY_S
-            )
-            pause_ms = round(backoff.delay_s(failures) * 1_000)
+            pause_ms = round(self._backoff_s(failures) * 1_000)
         self._log_failure(error, pause_ms)
         return wire.Retry(number, pause_ms, headline(error)[:MAX_RETRY_ERROR_CHARS])
 

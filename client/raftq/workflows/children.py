@@ -10,7 +10,7 @@ from secrets import token_hex
 
 import msgspec
 
-from raftq.client.async_client import AsyncClient
+from raftq.client.async_client import AsyncClient, calls_of
 from raftq.errors import DependencyError, InvalidRequest, MisuseError, RaftqError, TooLarge
 from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition, spec_of
@@ -19,9 +19,11 @@ from raftq.jobs.functions import with_inherited
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
+from raftq.model.values import check_size, encode_json
 from raftq.wire.job_header import VALIDATED
 from raftq.wire.journal import entries as wire
 from raftq.wire.names import FAILURE_CODES, done_queue
+from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.outages import through_outages
 from raftq.workflows.flow import ChildCall
@@ -63,6 +65,18 @@ def refusal_of(command: Command, *, needs_held_slot: bool) -> RaftqError:
         f"the child could wait forever for a slot of {call.insert.queue} that this workflow or its ancestor holds: give it"
         f" another group, with {call.function.name}.options(group=…), or if the limit is max_running, raise that"
     )
+
+
+async def size_error(client: AsyncClient, insert: Insert) -> TooLarge | None:
+    """Return the error for a task whose arguments exceed the node's limit, or None if they do not."""
+    calls = calls_of(client)
+    try:
+        if len(text := encode_json(insert.value, calls.max_value_bytes)) > wire.MAX_PAYLOAD_BYTES:
+            await calls.learn_limits()
+        check_size(len(text), calls.node_limits.value_bytes)
+    except TooLarge as error:
+        return error
+    return None
 
 
 async def key_takeover(
@@ -107,7 +121,7 @@ def event_of(outcome: LogRecord, command: Command) -> wire.Event:
             return wire.Failed(number, error, result.can_resume, ran)
         if result.omitted:
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
-        done = wire.Done(number, to_raw(result.value), result.meta, ran)
+        done = wire.Done(number, to_raw(result.value, MAX_VALUE_BYTES), result.meta, ran)
         if spec_of(function).config.is_external or not result.began:
             spec_of(function).arguments.decode_result(msgspec.json.decode(done.result), done.meta)
     except RaftqError as refusal:

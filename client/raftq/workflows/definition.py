@@ -25,6 +25,7 @@ from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.history import WorkflowPage
 from raftq.model.tasks import Insert, Task
 from raftq.wire.journal import entries as wire
+from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.workflows import WorkflowState
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context, is_async_function
@@ -165,7 +166,7 @@ class WorkflowSpec(JobSpec):
         """Return an insert that replaces no failed workflow, which may have to be requeued, unless it is a replacement."""
         if inline_runner(self._workflow.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
-        to_raw(insert.value)  # refuses arguments that the journal could not store
+        to_raw(insert.value, MAX_VALUE_BYTES)  # refuses arguments that no journal could store
         is_replacement = insert.if_key_exists == "replace"
         return insert if is_replacement else replace(insert, if_key_exists="keep")
 
@@ -235,15 +236,15 @@ class WorkflowSpec(JobSpec):
                 thread = BodyThread(machine)
                 flow = Flow(machine, self._workflow, thread)
                 result = await thread.run(partial(self._workflow.function, flow, *args, **kwargs))
-            return self._encode_result(result)
+            return self._encode_result(result, machine.max_value_bytes)
 
         return begin
 
-    def _encode_result(self, result: object) -> dict[str, Any]:
+    def _encode_result(self, result: object, max_bytes: int) -> dict[str, Any]:
         """Return the header fields of a result. This is part of the body, so that a failure runs the undos."""
         try:
             fields = job_state.with_result(self.arguments, result)
-            to_raw(fields)
+            to_raw(fields, max_bytes)
         except (TypeError, RaftqError) as error:
             error.add_note("the workflow has run, but its result cannot be stored")
             raise

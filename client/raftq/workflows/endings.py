@@ -91,7 +91,9 @@ class Endings:
         # A cancellation must fit into a full store.
         if self.progress is None or (change.cancel and len(self.progress) > MAX_PROGRESS_BYTES):
             return value
-        return status.with_progress(self._task.value if value is UNSET else value, self.progress)
+        return status.with_progress(
+            job_state.same_value(self._task) if value is UNSET else value, self.progress
+        )
 
     def _ending(
         self, kind: Kind, change: Change, waits_for: str = "", error: BaseException | None = None

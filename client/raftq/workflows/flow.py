@@ -54,7 +54,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 LONG_ENTRIES: Final = 500  # from this length of the journal on, ``is_long`` advises a restart
-LONG_BYTES: Final = 4 * 2**20  # and from this size of its results, signals and replies
+LONG_BYTES: Final = 16 * 2**20  # and from this size of its results, signals and replies
 MAP_CONCURRENCY: Final = 100
 MAX_PROGRESS_BYTES: Final = 32 * 1024  # as JSON; enough for a draft that a person has to approve
 _SCALARS: Final = (str, int, float, bool, type(None))
@@ -243,7 +243,7 @@ class BaseFlow:
         self._machine.retire_patch(name)
 
     def is_long(self) -> bool:
-        """Return whether the journal has 500 entries or 4 MiB. Each wake-up replays it, so call :meth:`restart` then."""
+        """Return whether the journal has 500 entries or 16 MiB. Each wake-up replays it, so call :meth:`restart`."""
         machine = self._machine
         return machine.entry_count >= LONG_ENTRIES or machine.payload_bytes >= LONG_BYTES
 
@@ -257,7 +257,7 @@ class BaseFlow:
         first, and no signal is read meanwhile. Start work that may take long with ``enqueue``.
         """
         _, insert = prepare(self._workflow, args, kwargs)
-        values.to_raw(insert.value)  # refuses arguments that are too large
+        values.to_raw(insert.value, self._machine.max_value_bytes)  # refuses large arguments
         raise Restart(insert.value)
 
 
@@ -290,7 +290,7 @@ class AsyncFlow(BaseFlow):
     def step(self, function: Any, /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
         """Call a function on this worker until it succeeds, and store its result, which a replay then returns.
 
-        The result is JSON of up to 256 KiB, decoded by the function's return type hint. A ``def`` runs in a thread.
+        The result is JSON of up to 16 MiB, decoded by the function's return type hint. A ``def`` runs in a thread.
         After the last attempt, the future raises the function's exception, with its class and its JSON fields.
         Each attempt gets its own copy of the JSON arguments, as they are now. Other objects are shared, and a replay
         loses the function's changes to them.
@@ -300,6 +300,10 @@ class AsyncFlow(BaseFlow):
                 need its queue, such as ``rate`` or ``key``.
             MisuseError: the function is a workflow, or enqueues one or a job. Use :meth:`child` or :meth:`enqueue`.
         """
+        row, action = self._prepare_step(function, args, kwargs)
+        return self._ask(row, action, action.codec.decode_result)
+
+    def _prepare_step(self, function: Any, args: Any, kwargs: Any) -> tuple[Row, StepCall]:
         while isinstance(function, partial):
             function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
         config = spec_of(self._workflow).config
@@ -325,8 +329,7 @@ class AsyncFlow(BaseFlow):
         name = self._options.name or name_of(function)
         row = Row("step", name, values.outline(shown), values.digest_of(shown, objects))
         check = partial(_warn_if_changed, row, shown, objects) if objects else None
-        action = StepCall(call, is_async_function(function), codec, config, check)
-        return self._ask(row, action, codec.decode_result)
+        return row, StepCall(call, is_async_function(function), codec, config, check)
 
     def child(
         self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -391,6 +394,7 @@ class AsyncFlow(BaseFlow):
         if self._options.undo is not None:
             plain = AsyncFlow(self._machine, self._workflow, StepOptions(self._options.overrides))
             command.undo = partial(plain.step, self._options.undo)  # type: ignore[assignment] # it returns a Command
+            command.prepare_undo = lambda it: self._prepare_step(self._options.undo, (it,), {})[1]
         return command
 
     @overload
@@ -433,7 +437,7 @@ class AsyncFlow(BaseFlow):
         is the function's name, or the ``name`` of :meth:`options`.
 
         Raises:
-            Reject: judging by the first results, all of them would not fit into the journal's 16 MiB.
+            Reject: judging by the first results, all of them would not fit into the journal's 64 MiB.
         """
         if concurrency < 1:
             raise ValueError("concurrency= must be 1 or more")

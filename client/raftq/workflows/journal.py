@@ -29,7 +29,8 @@ from raftq.worker.handlers import HandlerFunction
 from raftq.worker.outages import through_outages
 from raftq.worker.streams import StreamWriter
 
-MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024  # and one more event; so an entry fits into a value
+# And one more event; a node allows an entry 1 MiB beyond a value.
+MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024
 FULL_STORE_WAIT_S: Final = 10.0  # for room for an entry; then the workflow leaves the worker
 FULL_STORE_PAUSE: Final = "1m"  # before the steps of that entry run again
 
@@ -139,6 +140,10 @@ class Journal:
             return None
         self.size_bytes = mark.size_bytes + sum(map(len, texts[1:]))
         return [wire.decode_entry(text) for text in texts], messages
+
+    def ends_with_large_entry(self) -> bool:
+        """Return whether the last entry that this claim has appended is large, and none is deferred."""
+        return self._deferred is None and len(self._last_text) > wire.MAX_PAYLOAD_BYTES
 
     def bookmark(self) -> Bookmark | None:
         """Return the last entry that this claim has appended or deferred, if there is one."""

@@ -29,6 +29,7 @@ from raftq.jobs.serialization.codec import InvalidValue, Memo, packed, unpack
 from raftq.jobs.serialization.stored_errors import load_error
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Event, JournalEntry, Row
+from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
 from raftq.workflows import matching
@@ -108,6 +109,7 @@ class Command(OrderedFuture):
     task: asyncio.Task[Any] | None = None  # that has begun a timeout of asyncio
     handling: BaseException | None = None  # the error that this task was handling then
     undo: Callable[[Any], "Command"] | None = None
+    prepare_undo: Callable[[Any], Any] | None = None  # returns the ``action`` of that step
     undoing: "Command | None" = None  # its compensation, once that was asked for
 
     def __init__(
@@ -143,6 +145,8 @@ class WorkflowMachine:
     outcome: Outcome | None = None
     is_cancel_requested = has_timed_out = is_replaying = False
     cancel_reason = ""
+
+    max_value_bytes = MAX_VALUE_BYTES  # of its result and a restart; a worker sets its node's
 
     def __init__(
         self, body: Body, id_: str = "", key: str = "", inferred: Collection[str] = ()
@@ -220,7 +224,9 @@ class WorkflowMachine:
 
     def blank(self, inferred: Collection[str]) -> "WorkflowMachine":
         """Return a new machine for the same task, in which these patches are True even if the journal lacks them."""
-        return WorkflowMachine(self._body, self._task_id, self.key, inferred)
+        machine = WorkflowMachine(self._body, self._task_id, self.key, inferred)
+        machine.max_value_bytes = self.max_value_bytes
+        return machine
 
     @property
     def declined_patches(self) -> list[str]:

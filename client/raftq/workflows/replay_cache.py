@@ -14,6 +14,7 @@ from raftq.workflows.journal import Bookmark
 from raftq.workflows.machine import WorkflowMachine
 
 MIN_EVENTS: Final = 100  # fewer replay in a few milliseconds
+MIN_BYTES: Final = 256 * 1024  # unless the journal has this size
 KEEP_S: Final = 60.0
 # For one function in one worker. The machine of a ``def`` body has a thread.
 MAX_MACHINES: Final = 100
@@ -37,7 +38,8 @@ class ReplayCache:
     def put(self, id_: str, machine: WorkflowMachine, bookmark: Bookmark) -> bool:
         """Keep a machine, and close it later. Return False if it is not worth keeping."""
         # A caller waits for each update, and the next one usually follows soon.
-        is_worth_keeping = machine.event_count >= MIN_EVENTS or machine.replies.updates
+        is_long = machine.event_count >= MIN_EVENTS or bookmark.size_bytes >= MIN_BYTES
+        is_worth_keeping = is_long or machine.replies.updates
         if not is_worth_keeping or machine.is_deadlocked():
             return False
         self._evict(id_)

@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftq.errors import DependencyError, PermissionDenied, RaftqError
+from raftq.client.async_client import calls_of
+from raftq.errors import DependencyError, PermissionDenied, RaftqError, TooLarge
 from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.dependencies import aended_jobs
@@ -92,6 +93,7 @@ class Runner:
         self._header = read_header(task.value)
         keep_ms = job_state.keep_ms_of(task, spec_of(program.function).config.keep_ms) or 0
         self._machine = WorkflowMachine(program.body, task.id, task.key)
+        self._machine.max_value_bytes = calls_of(services.client).node_limits.value_bytes
         self._journal = Journal(services, task, channel_of(context).stream_writer)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
@@ -259,10 +261,14 @@ class Runner:
         if isinstance(self._header, InvalidHeader):
             raise Reject(self._header.reason)
         ids = self._header.jobs
+        if len(self._task.value_json or b"") > self._machine.max_value_bytes:
+            limits = await calls_of(self._services.client).learn_limits()  # it may have been raised
+            self._machine.max_value_bytes = limits.value_bytes
         parents = await aended_jobs(program.function.app, ids) if ids else {}
         try:
-            arguments = to_raw(value)
-            to_raw(parents)  # their results are part of the entry too
+            max_bytes = self._machine.max_value_bytes + wire.MAX_PAYLOAD_BYTES
+            arguments = to_raw(value, max_bytes)
+            to_raw(parents, max_bytes - len(arguments))  # their results are part of the entry too
         except RaftqError as error:
             raise Reject(f"the arguments of the workflow cannot be stored: {error}") from None
         return wire.Start(arguments, self._journal.run, program.timeout_ms, dict(parents))
@@ -334,6 +340,8 @@ class Runner:
         machine, commands = self._machine, self._machine.recordable()
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
+        if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
+            return False  # it would be the bookmark; see ``_end_claim``
         if len(machine.replies.for_entry()) < len(
             machine.replies.unstored
         ) or not machine.decoded.fit(fed):
@@ -364,7 +372,9 @@ class Runner:
             self._reported = waits
             channel_of(self._context).change_status(status.fields_of(waits))
         if self._note_progress():
-            self._context.change_value(status.with_progress(self._task.value, self._progress))
+            self._context.change_value(
+                status.with_progress(job_state.same_value(self._task), self._progress)
+            )
 
     def _note_progress(self) -> bool:
         """Pass the progress on to the commit, and return whether it has changed."""
@@ -377,12 +387,15 @@ class Runner:
         """Return the task's new value if the entry consumes or answers a signal, whose sender may read the progress."""
         is_awaited = entry.read or entry.held or entry.replies
         if is_awaited and (self._note_progress() or self._endings.progress):
-            return status.with_progress(self._task.value, self._progress)
+            return status.with_progress(job_state.same_value(self._task), self._progress)
         return None
 
     def _end_claim(self) -> Completion:
         self._note_progress()
         if not self._machine.is_over():
+            # The next claim reads the last entry again, to see that the cached machine is up to date.
+            if self._journal.ends_with_large_entry() and not self._machine.recordable():
+                self._defer(self._now_ms(), [], 0)
             completion = self._endings.sleep(self._machine, self._now_ms(), self._refusal)
             if bookmark := self._journal.bookmark():
                 self._is_cached = self._program.cache.put(self._task.id, self._machine, bookmark)
@@ -541,6 +554,11 @@ class Runner:
         conflicts: dict[Command, Change | None],
     ) -> bool:
         """Add the refused children to ``conflicts``, each with the change that resolves it, if any. Return whether there are some."""
+        if isinstance(error, TooLarge):
+            client = self._services.client
+            too_large = [it for it in inserts if await children.size_error(client, inserts[it])]
+            conflicts |= dict.fromkeys(too_large)
+            return bool(too_large)
         with_used_key, without_slot = (
             _refused(inserts, error, reason) for reason in ("exists", "claimed")
         )
@@ -692,7 +710,9 @@ class Runner:
 
     async def _follow_child(self, command: Command) -> None:
         number, child = command.number, command.row.child
-        if command.kind == "enqueue":
+        if not child and (too_large := await self._size_error(command)):
+            self._end_command(wire.Failed(number, store_error(too_large)))
+        elif command.kind == "enqueue":
             self._end_command(wire.Done(number, to_raw(child)))
         elif not child and command.resumes:
             self._end_command(wire.Stopped(number))
@@ -702,6 +722,10 @@ class Runner:
         elif command.must_stop and command.undo is None:
             self._handled.add(number)
             await children.cancel(self._services.client, command)
+
+    async def _size_error(self, command: Command) -> TooLarge | None:
+        insert = children.insert_of(command, command.number, self._task, self._journal.run)
+        return await children.size_error(self._services.client, insert)
 
     def _end_attempt(self, output: Output, event: Any) -> None:
         """If the store is full or the task is lost, the step stays open, as when its entry is refused."""
@@ -724,6 +748,12 @@ class Runner:
         if command.number in self._machine.open:
             self._min_now_ms = max(self._min_now_ms, command.at)  # a test's clock may stand still
             self._wakeup.set()
+
+
+def _result_bytes(events: Sequence[wire.Event]) -> int:
+    """Return the size of the results and arguments in some events."""
+    results = [len(it.result) for it in events if isinstance(it, wire.Done)]
+    return sum(results) + sum(len(it.arguments) for it in events if isinstance(it, wire.Start))
 
 
 def _limited(commands: list[Command], max_children: int) -> list[Command]:

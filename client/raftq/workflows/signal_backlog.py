@@ -11,7 +11,7 @@ from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 
 # A body does not see dropped and duplicate signals, so it cannot restart because of them.
-MAX_UNCONSUMED_BYTES: Final = wire.MAX_JOURNAL_BYTES // 2
+MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # Of unread signals. A restart carries them in one request, so these must stay well below that request's limit.
 MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4  # once all have ``MAX_UNREAD_BYTES``
 MAX_BYTES_OF_ANY_NAMES: Final = (

@@ -15,7 +15,7 @@ from msgspec import Raw
 from raftq.errors import InvalidRequest
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
-from raftq.model.values import encode_payload
+from raftq.model.values import encode_json, encode_payload
 from raftq.wire.formats import MalformedError, check_nesting
 from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
@@ -114,14 +114,14 @@ def _fields_of(value: object) -> Iterable[object]:
 # --- results ------------------------------------------------------------------------------------
 
 
-def to_raw(value: object) -> Raw:
+def to_raw(value: object, max_bytes: int | None = None) -> Raw:
     """Return JSON types as JSON text that fits into an entry.
 
     Raises:
-        TooLarge: the text exceeds ``MAX_PAYLOAD_BYTES``.
+        TooLarge: the text exceeds ``max_bytes``, which is for arguments and results, or else ``MAX_PAYLOAD_BYTES``.
         InvalidRequest: the value contains NaN, or exceeds ``MAX_PAYLOAD_NESTING``.
     """
-    text = encode_payload(value)
+    text = encode_payload(value) if max_bytes is None else encode_json(value, max_bytes)
     try:
         check_nesting(bytes(text), MAX_PAYLOAD_NESTING)
     except MalformedError as error:

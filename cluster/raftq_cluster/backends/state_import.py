@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 
 from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, BackendError, ImportSource
 from raftq_cluster.backends.sinks import Submit, submitted
+from raftq_cluster.backends.uploads import Uploader
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import IMPORT, Import, Operation
@@ -61,7 +62,7 @@ async def import_state(
     load: LoadRecords = in_memory,
 ) -> None:
     """Run a whole import; see :meth:`Backend.import_state`. ``get_machine`` returns the current state machine."""
-    id_ = incoming.id
+    id_, submit = incoming.id, Uploader(submit).submit
     begin = state_import.REPLACE if incoming.replaces else state_import.BEGIN
     parts_applied = await _run_step(submit, Import(IMPORT, begin, id_, incoming.seq))
     in_flight: deque[tuple[Operation, asyncio.Future[tuple[int, Sequence[Outcome]]]]] = deque()

@@ -237,7 +237,8 @@ def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskR
                 if has_filter:
                     budget -= per_value_byte * len(task.value) + per_err_byte * len(task.shared.err)
                 if not has_filter or wanted.may_select(task):
-                    rows.append(task.row(has_value))
+                    row = task.row(has_value)
+                    rows.append(row if has_value or not row.optional else row.without_value())
             budget -= per_task
             if len(rows) == query.limit or budget <= 0:
                 return TaskRows(rows, next=str(cursor._replace(last_seq=seq)))

@@ -163,7 +163,8 @@ def check_segment(operations: Sequence[Any]) -> None:
         _convert((operations,), _Segment)
     except msgspec.ValidationError as error:
         raise CodecError(f"malformed operations: {error}") from None
-    for operation in operations:
+    for logged in operations:
+        operation: Any = op.Uploaded(*logged).operation if logged[KIND] == op.UPLOADED else logged
         if operation[KIND] == op.IMPORT:
             # ``Machine`` tests only at the start of a segment whether an import is in progress.
             if len(operations) > 1:

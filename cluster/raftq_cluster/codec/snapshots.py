@@ -11,7 +11,7 @@ import msgpack
 
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.stored_value import START_BYTES, Stored
 
 _REFERENCE: Final = 1  # the extension type of a ``Stored``
 _REFERENCE_BYTES: Final = 16
@@ -49,14 +49,14 @@ def decode_local_chunk(data: bytes) -> list[Record]:
 
 
 def _pack_reference(stored: Stored) -> Any:
-    data = stored.packed.to_bytes(_REFERENCE_BYTES, "little")
+    data = stored.packed.to_bytes(_REFERENCE_BYTES, "little") + stored.start
     return tuple.__new__(msgpack.ExtType, (_REFERENCE, data))  # without its slow checks
 
 
 def _unpack_reference(code: int, data: bytes) -> Stored:
-    if code != _REFERENCE or len(data) != _REFERENCE_BYTES:
+    if code != _REFERENCE or len(data) - _REFERENCE_BYTES not in (0, START_BYTES):
         raise ValueError("an unknown extension type")
-    return Stored(int.from_bytes(data, "little"))
+    return Stored(int.from_bytes(data[:_REFERENCE_BYTES], "little"), data[_REFERENCE_BYTES:])
 
 
 def _decode(data: bytes, ext_hook: Callable[[int, bytes], Any]) -> list[Record]:

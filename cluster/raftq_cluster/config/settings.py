@@ -18,6 +18,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Self, get_args, g
 from msgspec import NODEFAULT, Meta, Struct
 from msgspec.structs import FieldInfo, fields
 
+from raftq.wire.sizes import DEFAULT_VALUE_BYTES, MAX_VALUE_BYTES, body_limit
+
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
@@ -284,8 +286,24 @@ class Settings(Struct, frozen=True, kw_only=True):
             description="write a snapshot after at least this much log; a restart reads about as much"
         ),
     ] = 32 * MIB
-    max_body_bytes: Annotated[Bytes, Meta(description="maximum size of a request")] = 4 * MIB
-    max_value_bytes: Annotated[Bytes, Meta(description="maximum size of a task's value")] = MIB
+    max_body_bytes: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=body_limit(MAX_VALUE_BYTES),
+            description="maximum size of a request; 0 means twice max_value_bytes plus 4 MiB",
+            extra={"metavar": "SIZE"},
+        ),
+    ] = 0
+    max_value_bytes: Annotated[
+        int,
+        Meta(
+            ge=KIB,
+            le=MAX_VALUE_BYTES,
+            description="maximum size of a task's value, a result or a doc; at most 32 MiB",
+            extra={"metavar": "SIZE"},
+        ),
+    ] = DEFAULT_VALUE_BYTES
     max_stored_bytes: Annotated[
         Bytes,
         Meta(

@@ -7,6 +7,8 @@ treats them as plain ``int`` and ``str``. ``OptionalFields`` is here because bot
 from collections.abc import Sequence
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
+from raftq_cluster.core.stored_value import Value
+
 
 class Bounds(NamedTuple):
     """The inclusive range of a number. ``maximum`` is None if there is no upper bound."""
@@ -83,6 +85,9 @@ class OptionalFields(NamedTuple):
     resumed_by: Moment = 0  # of a failed child workflow; see ``endings.resumer_of``
     batch: Count = 0  # the number of the batch in which it was claimed; see ``handlers/batches``
     max_batch: Count = 0  # the size of the largest batch that it may join; 0 means any
+    # JSON that overrides the header in a job's value, so that a result or progress does not write large arguments again.
+    # ``task_data`` merges the two, and the next value clears it. Like the value, it may be on disk.
+    job_header: Value = b""
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -102,12 +107,23 @@ _PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
 _PARENT: Final = OptionalFields._fields.index("parent")
 _NEEDS: Final = OptionalFields._fields.index("needs")
 _BATCH: Final = OptionalFields._fields.index("batch")
+_JOB_HEADER: Final = OptionalFields._fields.index("job_header")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
 def headers_of(optional: Sequence[Any]) -> bytes:
     """Return the headers among the optional fields of a task; b"" if it has none."""
     return optional[_HEADERS] if len(optional) > _HEADERS else b""
+
+
+def job_header_of(optional: Sequence[Any]) -> Value:
+    """Return ``job_header`` among the optional fields of a task."""
+    return optional[_JOB_HEADER] if len(optional) > _JOB_HEADER else b""
+
+
+def content_bytes(optional: Sequence[Any]) -> int:
+    """Return the size of the optional fields that a response shows only with the task's value."""
+    return len(headers_of(optional)) + len(job_header_of(optional))
 
 
 def key_of(optional: Sequence[Any]) -> str:
@@ -167,7 +183,7 @@ def batch_of(optional: Sequence[Any]) -> int:
 
 def may_have_batch_fields(optional: Sequence[Any]) -> bool:
     """Return False if a task has neither ``batch`` nor ``max_batch``. It is faster than reading them."""
-    return any(optional[_BATCH:])
+    return any(optional[_BATCH:_JOB_HEADER])
 
 
 def needs_of(optional: Sequence[Any]) -> str:
@@ -182,11 +198,11 @@ def expires_ms_of(optional: Sequence[Any]) -> int:
 
 
 def optional_bytes(optional: Sequence[Any]) -> int:
-    """Return how much the optional fields of a task add to the size of the store: its headers, key and needs."""
+    """Return how much the optional fields of a task add to the size of the store: its contents, key and needs."""
     if len(optional) <= _NEEDS:
         return len(headers_of(optional)) + len(key_of(optional))
     need_bytes: int = NEED_BYTES * optional[_NEEDS].count(" ")
-    return len(optional[_HEADERS]) + len(optional[_KEY]) + need_bytes
+    return content_bytes(optional) + len(optional[_KEY]) + need_bytes
 
 
 def with_fields(optional: Sequence[Any], **fields: Any) -> OptionalTuple:

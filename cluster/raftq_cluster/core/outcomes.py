@@ -16,6 +16,8 @@ from raftq_cluster.core.field_types import (
     Moment,
     Number,
     OptionalTuple,
+    job_header_of,
+    with_fields,
 )
 from raftq_cluster.core.stored_value import Stored, UnloadedValueError, Value
 
@@ -85,11 +87,20 @@ class TaskRow(NamedTuple):
 
     @property
     def data(self) -> bytes:
-        """The bytes of the value. Raises ``UnloadedValueError`` if the backend has not loaded them."""
+        """The bytes of the value, without ``job_header``. Raises ``UnloadedValueError`` if they are not loaded.
+
+        What clients see is ``backends.task_data``.
+        """
         value = self.value
         if isinstance(value, Stored):
             raise UnloadedValueError(f"the value of task {self.id!a} is on disk")
         return value
+
+    def without_value(self) -> "TaskRow":
+        """Return the row for a caller that does not need the value, so that the backend loads nothing."""
+        if job_header_of(self.optional):
+            return self._replace(value=b"", optional=with_fields(self.optional, job_header=b""))
+        return self._replace(value=b"")
 
     def stored(self) -> tuple[Any, ...]:
         """Return the fields as a snapshot stores them: without ``optional`` if it is empty."""

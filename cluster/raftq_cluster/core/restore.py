@@ -45,6 +45,7 @@ class SnapshotRestore:
             snapshot.RATE_CHANGED: lambda record: limits.rate_changed.setdefault(record[1]),
             snapshot.ENDED: lambda record: self.machine.links.end(record[1]),
             snapshot.FAILURE: lambda record: self.machine.links.fail(Failure(*record[1:])),
+            snapshot.UPLOAD: self._load_upload_part,
             snapshot.END: self._finish,
         }
 
@@ -81,6 +82,10 @@ class SnapshotRestore:
             self.machine.imported = id_
         else:
             self.machine.import_progress = ImportProgress(id_, parts, failure)
+
+    def _load_upload_part(self, record: Record) -> None:
+        if not self.machine.uploads.add(*record[1:]):
+            raise MachineError("the parts of an upload are out of order")
 
     def _load_grace(self, record: Record) -> None:
         self.machine.grace = LeaseGrace(*record[1:])

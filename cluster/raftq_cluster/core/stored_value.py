@@ -8,6 +8,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 _BITS: Final = 32
 _MASK: Final = 2**_BITS - 1
+START_BYTES: Final = 100
+_MIN_BYTES_FOR_START: Final = 16 * 2**10  # so that a start costs under 1 % of its value
 
 
 class UnloadedValueError(TypeError):
@@ -29,17 +31,18 @@ class Stored:
     It is no subclass of ``bytes``, so that code which forgets to load the value fails, and mypy reports it.
     """
 
-    __slots__ = ("packed",)
+    __slots__ = ("packed", "start")
 
-    def __init__(self, packed: int) -> None:
+    def __init__(self, packed: int, start: bytes = b"") -> None:
+        self.start = start  # see ``start_of``; only listings use it
         self.packed = (
             packed  # a ``ValueLocation`` as one integer, which needs a third of the memory
         )
 
     @classmethod
-    def at(cls, file: int, offset: int, crc: int, size: int) -> "Stored":
+    def at(cls, file: int, offset: int, crc: int, size: int, start: bytes = b"") -> "Stored":
         """Return the reference with these fields of ``ValueLocation``."""
-        return cls(((file << _BITS | offset) << _BITS | crc) << _BITS | size)
+        return cls(((file << _BITS | offset) << _BITS | crc) << _BITS | size, start)
 
     def __len__(self) -> int:
         return self.packed & _MASK
@@ -56,3 +59,8 @@ class Stored:
 
 
 Value: TypeAlias = bytes | Stored
+
+
+def start_of(value: bytes) -> bytes:
+    """Return the beginning of a large value, which stays in memory with its reference; b"" for a smaller one."""
+    return value[:START_BYTES] if len(value) >= _MIN_BYTES_FOR_START else b""

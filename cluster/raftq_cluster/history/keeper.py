@@ -10,6 +10,7 @@ from typing import Final
 
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
+from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
 from raftq_cluster.core.queries import AllSettings, Time
@@ -302,8 +303,10 @@ async def _loaded(entry: Entry) -> Entry:
 
 
 async def _with_timelines(entries: list[Entry]) -> list[Entry]:
-    """Convert the events in a thread if they have long journals, which must hold up neither the loop nor a transaction."""
+    """Convert the events in a thread if they are large, so that they hold up neither the loop nor a transaction."""
     journals = [event.journal for entry in entries for event in entry.events if event.journal]
-    if sum(len(chunk.value) for it in journals for chunk in it.chunks) <= _QUICK_JOURNAL_BYTES:
+    is_large = any(entry.size_bytes > LARGE_BYTES for entry in entries)
+    size_bytes = sum(len(chunk.value) for it in journals for chunk in it.chunks)
+    if size_bytes <= _QUICK_JOURNAL_BYTES and not is_large:
         return entries
     return await asyncio.to_thread(lambda: [it._replace(converted=it.rows()) for it in entries])

@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.names import prefix_of
+from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import optional_bytes, with_fields
+from raftq_cluster.core.field_types import job_header_of, optional_bytes, with_fields
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import HistoryEvent
@@ -138,7 +139,7 @@ class Recorder:
 
 def _without_contents(event: HistoryEvent) -> HistoryEvent:
     def bare(row: TaskRow) -> TaskRow:
-        optional = with_fields(row.optional, headers=b"", needs="")
+        optional = with_fields(row.optional, headers=b"", needs="", job_header=b"")
         return row._replace(value=OMITTED, err=first_line(row.err), optional=optional)
 
     after = None if event.after is None else bare(event.after)
@@ -154,4 +155,11 @@ def _size_of(event: HistoryEvent) -> int:
         size_bytes += optional_bytes(before.optional)
     if journal is not None:
         size_bytes += sum(len(chunk.value) for chunk in journal.chunks)
-    return size_bytes if after is None else size_bytes + len(after.value) + len(after.err)
+    return size_bytes if after is None else size_bytes + _added_bytes(before, after)
+
+
+def _added_bytes(before: TaskRow, after: TaskRow) -> int:
+    """Return the size of a task after an event. A large value that has not changed is in memory only once."""
+    is_shared = after.value is before.value and len(after.value) > LARGE_BYTES
+    size_bytes = len(after.err) + len(job_header_of(after.optional))
+    return size_bytes + (0 if is_shared else len(after.value))

@@ -19,11 +19,12 @@ from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.names import is_done_queue, role_of
+from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core import events as kinds
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.stored_value import UnloadedValueError
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.history.workflows import recorded_timeline
@@ -202,8 +203,9 @@ def _headers(text: bytes, details: Details) -> dict[str, str]:
 
 def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
     """Return a task's value as JSON without the header of a job, and that header."""
-    value = task.value
-    if isinstance(value, Stored):  # its file is damaged, or the recorder has omitted it
+    try:
+        value = task_data(task)
+    except UnloadedValueError:  # its file is damaged, or the recorder has omitted it
         details.truncated.append("value")
         return b"", _NO_HEADER
     if task.encoding == BYTES:

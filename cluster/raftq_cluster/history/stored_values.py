@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any
 
+from raftq_cluster.backends.values import references
 from raftq_cluster.core.outcomes import ValueRow
-from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history.recorder import OMITTED
 
@@ -34,4 +34,4 @@ def _rows_of(event: HistoryEvent) -> tuple[ValueRow, ...]:
 
 
 def _is_on_disk(row: ValueRow) -> bool:
-    return type(row.value) is Stored and row.value is not OMITTED
+    return row.value is not OMITTED and bool(references.in_result(row))

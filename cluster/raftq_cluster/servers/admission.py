@@ -52,11 +52,19 @@ class AdmissionControl:
             raise refusal_of(refused)
         return admission
 
-    def new_body(self, service: ServiceApi, memory: Reservation) -> "RequestBody":
-        """Return the buffer for the body of a request that was admitted to ``service``, or is :attr:`anonymous`."""
+    def new_body(
+        self, service: ServiceApi, memory: Reservation, *, may_be_large: bool = False
+    ) -> "RequestBody":
+        """Return the buffer for the body of a request that was admitted to ``service``, or is :attr:`anonymous`.
+
+        Only a caller that decodes a large body in a thread (``protocol.large_values``) may pass ``may_be_large``.
+        """
         if service is self.anonymous:
             return RequestBody("max_anonymous_body_bytes", MAX_ANONYMOUS_BODY_BYTES, None)
-        return RequestBody("max_body_bytes", service.limits.max_body_bytes, memory)
+        limits = service.limits
+        if not may_be_large and limits.max_envelope_bytes < limits.max_body_bytes:
+            return RequestBody("max_envelope_bytes", limits.max_envelope_bytes, memory)
+        return RequestBody("max_body_bytes", limits.max_body_bytes, memory)
 
     async def wait_to_decode(self, service: ServiceApi, body: bytes) -> None:
         """Wait until it is this client's turn to decode a large body. A small body does not wait."""

@@ -4,6 +4,7 @@ import sys
 from dataclasses import dataclass
 from typing import Annotated
 
+from raftq.wire.sizes import DEFAULT_VALUE_BYTES, MAX_ENVELOPE_BYTES, body_limit
 from raftq_cluster.backends.api import MAX_LISTING_BYTES
 
 
@@ -12,8 +13,8 @@ class Limits:
     """Limits in bytes or counts. All are inclusive."""
 
     # These are settings, which ``config.settings`` describes for the manual.
-    max_body_bytes: int = 4 * 2**20  # size of a request, and so of its part of a log entry
-    max_value_bytes: int = 2**20  # size of one task's value
+    max_body_bytes: int = body_limit(DEFAULT_VALUE_BYTES)  # size of a request
+    max_value_bytes: int = DEFAULT_VALUE_BYTES  # size of one value, result or doc
     max_operations: int = 1_000  # inserts, changes, deletes and so on in one modify
     # With less free disk space, inserts are refused. The remaining space is for finishing the existing tasks.
     min_disk_free_bytes: int = 64 * 2**20
@@ -27,6 +28,9 @@ class Limits:
     max_database_bytes: int = 0
 
     # These are not settings. The manual takes their descriptions from the annotations.
+    max_envelope_bytes: Annotated[
+        int, "a request without its values; a whole request of SQS, EntroQ or TaskQ's HTTP API"
+    ] = MAX_ENVELOPE_BYTES
     max_err_bytes: Annotated[int, "the error text of a task"] = 64 * 2**10
     max_task_header_bytes: Annotated[int, "all headers of a task, as a JSON object"] = 256 * 2**10
     max_listing_bytes: Annotated[int, "all values and headers in one list of tasks"] = (

@@ -46,6 +46,7 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.lasting_failure import warnings_of
 from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.backends.uploads import Uploader
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Claim, Forget, Operation, can_grow, starts_work
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
@@ -104,6 +105,7 @@ class ServiceState:
         self.waiters: Final = Waiters(backend, submit, self.quotas.waiters)
         self.feed: Final = EventFeed(self.quotas.readers, history)
         self.collector: Final = Collector(backend)
+        self.uploader: Final = Uploader(self._submit_to_backend)
         # See ``Service.cluster``.
         self.warning_sources: Final[list[Callable[[], Iterable[str]]]] = [
             self.storage.warnings,
@@ -117,6 +119,9 @@ class ServiceState:
         self.last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
         self.http = ""  # the address of this node's HTTP server
         self.text = ""  # the address of its server for the text protocol
+
+    def _submit_to_backend(self, operations: Sequence[Operation], sink: Sink) -> None:
+        self.backend.submit(operations, sink)
 
 
 class Service:
@@ -221,7 +226,8 @@ class Service:
         """Submit operations in order. ``sink(index, outcomes)`` is called exactly once.
 
         Refusals are passed as outcomes, not raised. A claim does not wait for tasks here; see :meth:`claim`. A
-        ``Forget`` also ends the waiting claims that have its idempotency keys.
+        ``Forget`` also ends the waiting claims that have its idempotency keys. Later calls can overtake a large
+        operation (``backends.uploads``).
         """
         if self.quotas.waiters.used:  # some claim waits
             for operation in operations:
@@ -233,7 +239,7 @@ class Service:
         load = self._backend.load()
         full, limits = self._refusal_if_full(load), self.storage.near_limits(load, self.limits)
         if full is None and not (limits or self.storage.is_enabled):
-            self._backend.submit(operations, sink)
+            self.shared.uploader.submit(operations, sink)
         else:
             checked = [self._admit(item, load, full, limits) for item in operations]
             self._submit_admitted(checked, sink)
@@ -701,7 +707,7 @@ class Service:
         if len(admitted) < len(checked):
             self._log_refusal(next(item for item in checked if isinstance(item, Refused)))
         if admitted:
-            self._backend.submit(admitted, on_outcomes)
+            self.shared.uploader.submit(admitted, on_outcomes)
         else:
             on_outcomes(self._backend.status().index, ())
 

@@ -47,7 +47,7 @@ from raftq_cluster.backends.api import (
     TransferLeadership,
 )
 from raftq_cluster.core import queries
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.service import shard_rules as rules
@@ -64,6 +64,7 @@ from raftq_cluster.service.jobs.rerun import enqueue_new_job
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace, check_queue
 from raftq_cluster.service.protocol import jobs, requests, responses
+from raftq_cluster.service.protocol.large_values import build, has_large_values, render
 from raftq_cluster.service.protocol.long_replies import (
     QUICK_BYTES,
     compute,
@@ -141,15 +142,19 @@ def is_forwarded(verb: Verb) -> bool:
     return "dry_run" in verb.request.__struct_fields__
 
 
-async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
-    """Execute a verb of any kind, and return the log index and the reply.
+async def call(
+    service: ServiceApi, verb: Verb, document: Any, fmt: Format, *, is_large: bool = False
+) -> Result:
+    """Execute a verb of any kind, and return the log index and the reply. Pass ``is_large`` for a large request.
 
     Raises:
         Refusal: the request was refused or has failed, or its outcome is unknown.
     """
     if isinstance(verb, CompoundVerb):
-        index, outcomes = await service.run(verb.build(service, document, fmt))
-        return index, verb.render(index, outcomes, fmt)
+        index, outcomes = await service.run(
+            await build(service, verb.build, document, fmt, is_large=is_large)
+        )
+        return index, await render(service, outcomes, partial(verb.render, index, outcomes, fmt))
     if isinstance(verb, OperationVerb) and verb.run_and_wait and verb.wait_ms(document):
         return await verb.run_and_wait(service, document, fmt)
     if isinstance(verb, AsyncVerb) or not verb.is_operation(document):
@@ -157,13 +162,13 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
             return await _query(service, verb, document, fmt)
         async with service.while_authorized():
             return await _query(service, verb, document, fmt)
-    operation = verb.build(service, document, fmt)
+    operation = await build(service, verb.build, document, fmt, is_large=is_large)
     wait_ms = verb.wait_ms(document)
     if wait_ms and isinstance(operation, Claim):
         index, outcome = await service.wait_claim(operation, wait_ms)
     else:
         index, (outcome,) = await service.run([operation])
-    return index, verb.render(index, outcome, fmt)
+    return index, await render(service, [outcome], partial(verb.render, index, outcome, fmt))
 
 
 async def _query(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
@@ -182,7 +187,8 @@ async def _call_by_name(
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Format) -> Result:
     await service.wait_for_slot()  # building a large modification blocks the event loop
-    modify = requests.modify_of(service, document, fmt)
+    is_large = has_large_values(document)
+    modify = await build(service, requests.modify_of, document, fmt, is_large=is_large)
     answer = await service.read(queries.DryRun(modify))
     return answer.index, responses.render_modify(answer.index, answer.value, fmt)
 
@@ -220,17 +226,10 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
         raise Refusal("invalid", "key cannot be combined with id, after or cursor", field="key")
     index, rows, cursor = await _read_listing(service, document)
 
-    def shows_value(row: TaskRow) -> bool:
-        if document.omit_values:
-            return False
-        return len(row.value) + len(headers_of(row.optional)) <= document.max_value_bytes
-
-    check_listing([row for row in rows if shows_value(row)], service.limits)
-    events, now_ms = service.events(), await _now_ms(service)
-
-    def convert_row(row: TaskRow) -> wire.Task:
-        return _listed_task(events, fmt, row, now_ms, with_value=shows_value(row))
-
+    max_bytes = None if document.omit_values else document.max_value_bytes
+    check_listing([row for row in rows if _shows_value(row, max_bytes)], service.limits)
+    now_ms = await _now_ms(service)
+    convert_row = partial(_listed_task, service.events(), fmt, now_ms=now_ms, max_bytes=max_bytes)
     tasks = await convert_values(service, fmt, rows, convert_row)
     return index, wire.TasksReply(tasks=tasks, next=cursor or UNSET)
 
@@ -272,13 +271,22 @@ async def _now_ms(service: ServiceApi) -> int:
     return now_ms
 
 
+def _shows_value(row: TaskRow, max_bytes: int | None) -> bool:
+    return max_bytes is not None and len(row.value) + content_bytes(row.optional) <= max_bytes
+
+
 def _listed_task(
-    events: EventView, fmt: Format, row: TaskRow, now_ms: int, *, with_value: bool
+    events: EventView, fmt: Format, row: TaskRow, now_ms: int, *, max_bytes: int | None
 ) -> wire.Task:
+    """Return a task with its value, or with a preview if that is above ``max_bytes``. None omits both."""
     claimed_at = events.claimed_at(row.id) if row.claimant else 0
-    return responses.task_document(
+    with_value = _shows_value(row, max_bytes)
+    task = responses.task_document(
         row, fmt, with_value=with_value, claimed_at=claimed_at, now_ms=now_ms
     )
+    if max_bytes is not None and not with_value:
+        responses.add_preview(task, row, max_bytes)
+    return task
 
 
 def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
@@ -291,7 +299,7 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
     for row in rows:
         size_bytes += len(row.value)
         if isinstance(row, TaskRow) and row.optional:
-            size_bytes += len(headers_of(row.optional))
+            size_bytes += content_bytes(row.optional)
     if size_bytes > limits.max_listing_bytes:
         what = f"the listed values have {size_bytes} bytes; ask for fewer, or omit_values"
         raise over_limit("too_large", what, "max_listing_bytes", limits.max_listing_bytes)
@@ -300,13 +308,17 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
 
 async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) -> Result:
     check_id(document.id)
-    query = _one_task(document.id, omit_values=False)
+    query = _one_task(document.id, omit_values=False)._replace(
+        max_value_bytes=document.max_value_bytes
+    )
     # A client that gives ``while_in`` waits for the task to leave that queue, so a new value need not wake it.
     watch: Watch = "state" if document.while_in else "any_change"
     answer = await _long_poll(service, query, document, watch, partial(_is_newer, document))
     row = _only_row(answer, document.id)
     now_ms = await _now_ms(service)
-    convert = partial(_listed_task, service.events(), fmt, now_ms=now_ms, with_value=True)
+    convert = partial(
+        _listed_task, service.events(), fmt, now_ms=now_ms, max_bytes=document.max_value_bytes
+    )
     return answer.index, (await convert_values(service, fmt, [row], convert))[0]
 
 
@@ -547,7 +559,7 @@ async def _time(service: ServiceApi, _document: wire.TimeRequest, _: Format) -> 
 
 async def _cluster(service: ServiceApi, _document: membership.ClusterRequest, _: Format) -> Result:
     status = service.cluster()
-    return status.index, responses.cluster_document(status)
+    return status.index, responses.cluster_document(status, service.limits)
 
 
 async def _verify(service: ServiceApi, document: verification.VerifyRequest, _: Format) -> Result:
@@ -570,7 +582,7 @@ def _member_change_runner(
     async def run(service: ServiceApi, document: Any, _: Format) -> Result:
         await service.change_members(change_of(document))
         status = service.cluster()
-        return status.index, responses.cluster_document(status)
+        return status.index, responses.cluster_document(status, service.limits)
 
     return run
 

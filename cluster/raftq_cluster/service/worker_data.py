@@ -40,8 +40,9 @@ _decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
     """Yield the queues into which a modification puts what only workers write, unless the grants allow that."""
     for insert in modify.inserts:
-        is_protected = is_worker_queue(insert.queue) or _has_fields(insert.value, insert.encoding)
-        if is_protected and not allows(grants, CHANGE, insert.queue):
+        if not allows(grants, CHANGE, insert.queue) and (
+            is_worker_queue(insert.queue) or _has_fields(insert.value, insert.encoding)
+        ):
             yield insert.queue
     for change in modify.changes:  # most come from workers, and have a header
         queue, value = change.queue, change.value or b""
@@ -55,6 +56,8 @@ def is_worker_namespace(namespace: str) -> bool:
 
 
 def _has_fields(value: bytes, encoding: int) -> bool:
+    if encoding == op.JOB_HEADER:
+        return True
     # Few values are parsed, because JSON has only two spellings of the header's key.
     if encoding != op.JSON or (b'"#"' not in value and b'"\\u0023"' not in value):
         return False

@@ -16,7 +16,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
-from raftq_cluster.core.field_types import headers_of, with_fields
+from raftq_cluster.core.field_types import content_bytes, with_fields
 from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -112,8 +112,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Any]:
 
 
 def _without_value(row: Any) -> Any:
-    if type(row) is out.TaskRow and headers_of(row.optional):
-        row = row._replace(optional=with_fields(row.optional, headers=b""))
+    if type(row) is out.TaskRow and content_bytes(row.optional):
+        row = row._replace(optional=with_fields(row.optional, headers=b"", job_header=b""))
     return row._replace(value=b"") if getattr(row, "value", b"") else row
 
 

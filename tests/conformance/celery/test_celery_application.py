@@ -101,6 +101,20 @@ def test_celery_returns_results_of_retries_chains_groups_and_chords(
         (shop.fail.si() | group(add.si(1, 1), add.si(2, 2))).delay().get(timeout=SOON_S)
 
 
+def test_celery_carries_messages_and_results_of_megabytes(
+    shop: ModuleType, worker: CeleryWorker
+) -> None:
+    text, length, size = shop.text, shop.length, 2_000_000
+    sent = {
+        "chord": (chord([text.s(50_000) for _ in range(30)])(length.s()), 30),
+        "escaped twice": (length.delay("я" * 200_000), 200_000),
+        "argument and result": (shop.echo.delay("x" * size), "x" * size),
+        "ignored result": ((text.s(size).set(ignore_result=True) | length.s()).delay(), size),
+    }
+    for name, (result, expected) in sent.items():
+        assert result.get(timeout=SOON_S) == expected, name
+
+
 def test_celery_works_with_two_settings_from_guide(node: NodeProcess, worker: CeleryWorker) -> None:
     guide = (REPOSITORY / "docs" / "migrating.md").read_text("utf-8")
     example = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)[0]

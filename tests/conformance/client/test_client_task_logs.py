@@ -98,6 +98,7 @@ async def test_post_wakes_a_suspended_workflow_once(cluster, client):
         await sender.modify(posts=[Post("paid", id="missing")])
 
 
+@pytest.mark.usefixtures("low_value_limit")
 async def test_result_of_a_child_reaches_its_parent(client):
     parent = await started(client)
     children = [Insert("/shop/pack", parent=parent.id) for _ in range(2)]

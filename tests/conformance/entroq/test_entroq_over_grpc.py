@@ -23,6 +23,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import Node, serving
 from tests.support.protocols.grpc_peer import call, connected, grpc_entroq, message
 
+from raftq import AsyncClient
 from raftq.wire.formats import MAX_NESTING
 from raftq_cluster.dialects.entroq import protobuf
 from raftq_cluster.service.limits import Limits
@@ -319,3 +320,16 @@ def test_write_encodes_lone_surrogates_and_oversized_counters() -> None:
         "value": {"?": "é?"},
         "version": -(2**31),
     }
+
+
+@pytest.mark.asyncio
+async def test_grpc_claim_dead_letters_a_value_that_the_client_cannot_receive() -> None:
+    async with (
+        serving() as node,
+        connected(node) as channel,
+        AsyncClient("http://{}:{}".format(*node.server.address)) as client,
+    ):
+        await client.put("/q", "x" * 2**22)
+        assert not (await call(channel, "TryClaim", claim())).HasField("task")
+        (dead,) = await client.tasks("/q/err", omit_values=True)
+    assert "that a gRPC client receives" in dead.err

@@ -334,6 +334,7 @@ EVERYTHING = [
     "bad", [bad for bad, _ in EVERYTHING], ids=[f"{kind}: {bad.name}" for bad, kind in EVERYTHING]
 )
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("low_value_limit")
 async def test_bad_request_gets_stable_code_and_affects_no_other_client(
     bad: Bad, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -46,12 +46,13 @@ POST = {"id": "t", "name": "n"}
 
 
 @pytest.mark.parametrize("store", [MEMORY], indirect=True)
+@pytest.mark.usefixtures("low_value_limit")
 async def test_modify_rejects_invalid_log_part_and_names_its_field() -> None:
     cases: list[tuple[str, dict[str, Any], str, str]] = [
         ("appends", APPEND | {"id": "a b"}, "invalid", ".id"),
         ("appends", APPEND | {"position": -1}, "invalid", ".position"),
         ("appends", APPEND | {"value": nested(300)}, "invalid", ".value"),
-        ("appends", APPEND | {"value": "x" * 2**20}, "too_large", ".value"),
+        ("appends", APPEND | {"value": "x" * 2**21}, "too_large", ".value"),
         ("trims", {"id": "t", "log": "other", "position": 0}, "invalid", ".log"),
         ("trims", {"id": "t", "log": "stream", "position": 0}, "invalid", ".log"),
         ("emits", EMIT | {"id": "a b"}, "invalid", ".id"),

@@ -411,7 +411,7 @@ async def test_role_with_usage_cannot_bypass_insert_or_stop_the_nodes(database, 
         ("value", b"{", "truncated"),
         ("value", b'1},{"id":"forged","queue":"/bank/pay","value":2', "trailing"),
         ("value", b"[" * 300 + b"]" * 300, "nested"),
-        ("value", b"1" * (2**20 + 1), "max_value_bytes"),
+        ("value", b"1" * (2**10 + 1), "max_value_bytes"),
         ("task", '{"queue": "/mail/a", "id": "bad", "parent": "flow"}', "permission read"),
         ("task", '{"queue": "/mail/a", "id": "a\\u0378"}', "control character"),
         ("task", '{"queue": "/mail/a", "id": "bad", "\\u0000": 1}', "field"),
@@ -425,7 +425,7 @@ async def test_node_rejects_what_the_api_rejects_and_keeps_the_row(
     await insert(app, "/mail/a", 1, id="bad", schema=database.schema)
     await person.execute(f"UPDATE {database.schema}.inbox SET {column} = $1", content)
     await insert(app, "/mail/a", 1, id="good", schema=database.schema)
-    async with node_over(database) as node:
+    async with node_over(database, limits=Limits(max_value_bytes=2**10)) as node:
         await node.ask(queries.Time())
         assert ids_of(node) == ["good"]
     (row,) = await person.fetch(f"SELECT * FROM {database.schema}.rejected")

@@ -437,3 +437,13 @@ async def test_native_queue_exchanges_values_and_headers(sqs):
     await sqs.purge_queue(QueueUrl=url)
     sqs.node.pass_time(60_000)
     assert await sqs.bodies(url) == []
+
+
+async def test_receive_dead_letters_a_value_that_sqs_cannot_carry(sqs):
+    url = await sqs.create("jobs")
+    async with AsyncClient(sqs.origin) as client:
+        await client.put("/sqs/jobs", "x" * 2**20)
+        await sqs.send_message(QueueUrl=url, MessageBody="small")
+        assert await sqs.bodies(url) == ["small"]
+        (dead,) = await client.tasks("/sqs/jobs/err", omit_values=True)
+    assert "bytes of an SQS message" in dead.err

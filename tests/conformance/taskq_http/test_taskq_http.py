@@ -247,6 +247,7 @@ async def test_enqueue_rejects_unprintable_queue_name(queue: str, status: int) -
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("low_value_limit")
 async def test_enqueue_rejects_oversized_body() -> None:
     async with serving() as node, node.peer() as peer:
         value = await enqueue(peer, b"x" * (2**20 + 1))

@@ -461,6 +461,7 @@ async def test_workflow_verbs_leave_plain_job_alone(service):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
+@pytest.mark.usefixtures("low_value_limit")
 async def test_workflow_verb_refuses_bad_request(service, verb, fields, code):
     assert await code_of(service, verb, **fields) == code
 

@@ -14,7 +14,7 @@ import pytest
 from tests.support.in_process.shard_pair import SECRET
 from tests.support.procedures import manual_table
 from tests.support.processes.cluster import ClusterProcess, until
-from tests.support.processes.hasty_raftqd import POISONED, PROGRAM, SEGMENT_BYTES
+from tests.support.processes.hasty_raftqd import LARGE_VALUE_BYTES, POISONED, PROGRAM, SEGMENT_BYTES
 from tests.support.processes.node import NodeProcess, run_module, run_raftq
 
 import raftq
@@ -25,15 +25,17 @@ FOLDERS: Final = {
     "log": "journal",
     "snapshot": "snapshots",
     "values": "values",
+    "large values": "values",
     "history": "history",
 }
 # An erasure keeps its search text, so the test searches for ``CUSTOMER`` and looks for the rest in the files.
 CUSTOMER: Final = "ada@example.org"
 SECRETS: Final = {store: f"the secret in the {store}" for store in FOLDERS}
+SIZES: Final = {"values": 2_000, "large values": LARGE_VALUE_BYTES}
 
 
 def value_for(store: str) -> str:
-    return f"{CUSTOMER}: {SECRETS[store]}".ljust(2_000 if store == "values" else 0)
+    return f"{CUSTOMER}: {SECRETS[store]}".center(SIZES.get(store, 0))
 
 
 def places_of(store: str, node: NodeProcess) -> set[str]:
@@ -64,6 +66,7 @@ def fill_stores(nodes: Sequence[NodeProcess]) -> None:
         client.configure(QUEUE, history="1d")
         client.delete(client.put(QUEUE, value_for("history")))
         client.put(QUEUE, value_for("snapshot"))
+        client.put(QUEUE, value_for("large values"))
         # The neighbour keeps most of the value file in use.
         values = [raftq.Insert(QUEUE, value_for("values")), raftq.Insert("/other", "x" * 20_000)]
         client.modify(inserts=values)

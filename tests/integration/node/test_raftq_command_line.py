@@ -164,7 +164,7 @@ def test_check_passes_on_healthy_node(tmp_path):
     [
         (("task", "put", "a b", "1"), 2),
         (("task", "put", "q" * 300, "1"), 2),
-        (("task", "put", "q", "x" * 1_100_000), 2),
+        (("task", "put", "q", "x" * 17_000_000), 2),
         (("get", "ghost"), 4),
         (("task", "done", "ghost@1"), 3),
         (("task", "claim", "nothing/here"), 4),

@@ -12,7 +12,7 @@ import pytest
 from tests.support.postgres.server import fresh_flags, shared_server
 from tests.support.procedures import manual_table
 from tests.support.processes.cluster import until
-from tests.support.processes.hasty_raftqd import POISONED, PROGRAM
+from tests.support.processes.hasty_raftqd import LARGE_VALUE_BYTES, POISONED, PROGRAM
 from tests.support.processes.node import NodeProcess, run_module, run_raftq, run_raftqd
 
 import raftq
@@ -25,6 +25,7 @@ COLUMNS = {
     "value": "value",
     "history": "convert_to(value, 'UTF8')",
 }
+SIZES = {"value": 600, "history": 600, "large values": LARGE_VALUE_BYTES}
 ENV = {POISONED: "1"}
 
 
@@ -49,7 +50,7 @@ def history_of(node: NodeProcess) -> list[str]:
 
 
 def value_for(table: str) -> str:
-    return f"ada: the secret in the {table}".ljust(600 if table in {"value", "history"} else 0)
+    return f"ada: the secret in the {table}".center(SIZES.get(table, 0))
 
 
 class Site:
@@ -96,6 +97,7 @@ class Site:
             client.modify(
                 inserts=[raftq.Insert("q", value_for(it)) for it in ("snapshot", "value")]
             )
+            client.put("q", value_for("large values"))
             for _ in range(2):
                 client.put("other", "x" * 600_000)
             until(lambda: "snapshot" in self.places_of("snapshot"), "the node writes a snapshot")
@@ -169,7 +171,7 @@ def test_procedure_does_with_each_table_what_the_manual_says(name: str, tmp_path
         site = Site(tmp_path, stack)
         site.fill()
         after = getattr(site, re.sub(r"\W+", "_", name.lower()))()
-        for table in COLUMNS:
+        for table in TABLE[name]:
             if after.serves(table):
                 word = "kept" if after is site else "copied"
             elif after.places_of(table):

@@ -4,6 +4,7 @@ What its tasks do is told and led through another queue, so that no test has to 
 """
 
 import os
+from collections.abc import Sized
 from typing import Any
 
 from celery import Celery
@@ -65,3 +66,21 @@ def stay(name: str) -> str:
 @app.task(acks_late=True)
 def note(name: str) -> None:
     client.put(RUNS, name)
+
+
+@app.task
+def text(size: int) -> str:
+    return "x" * size
+
+
+@app.task
+def length(value: Sized) -> int:
+    return len(value)
+
+
+@app.task
+def send_subtasks(count: int) -> int:
+    """Send tasks to a queue that nobody consumes. Celery adds each of them to this task's result."""
+    for number in range(count):
+        add.apply_async((number, 0), queue="unread", ignore_result=True)
+    return count

@@ -63,12 +63,14 @@ def test_import_items_repeated_inserts_only_new_tasks(client):
     assert [task.value for task in client.tasks("q")] == ["c"]
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_import_items_skips_oversized_task_and_continues(client):
     assert imported(client, "a", "b" * 2**20, "c") == [
         ImportCounts("q", found=3, imported=2, refused=1)
     ]
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_import_items_deletes_source_task_once_cluster_has_it(client):
     deleted: list[str] = []
     values = ("a", "b" * 2**20, "a")

@@ -91,11 +91,12 @@ def test_get_result_reads_no_attribute_that_result_names(backend, monkeypatch):
     assert "Error" not in asked
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_store_result_drops_oversized_arguments(backend):
     extended = backend(result_extended=True)
     for number, size in enumerate((1, 1_000_000)):
         request = Context(task="double", args=["x" * size], kwargs={})
-        extended.store_result(str(number), 2 * "x" * 200_000, states.SUCCESS, request=request)
+        extended.store_result(str(number), "x" * 200_000, states.SUCCESS, request=request)
     small, large = (extended.get_task_meta(str(number)) for number in range(2))
     assert (small["args"], large["args"], large["name"]) == (["x"], None, "double")
     assert large["result"] == small["result"]

@@ -399,6 +399,7 @@ def give_text(length: int) -> str:
 
 @pytest.mark.parametrize(("length", "end"), [(1, "SUCCESSFUL"), (2**21, "FAILED")])
 @pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.usefixtures("low_value_limit")
 def test_signals_follow_stored_states(
     jobs: InMemoryApp, signals: list[Any], length: int, end: str, in_transaction: bool
 ) -> None:

@@ -165,6 +165,7 @@ async def test_result_backend_retries_through_outage(cluster, caplog):
 
 
 @pytest.mark.parametrize("value", [object(), "x" * 2_000_000], ids=["no JSON", "too large"])
+@pytest.mark.usefixtures("low_value_limit")
 async def test_result_backend_reports_unstorable_result_as_error(client, value):
     one = make_broker()
 

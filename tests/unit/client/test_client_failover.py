@@ -14,6 +14,8 @@ from raftq.transport.failed_attempts import FailedAttempts
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.failure_detector import FailureDetector
 from raftq.wire import documents, membership
+from raftq.wire.formats import encode
+from raftq.wire.membership import ClusterReply
 
 AT_ONCE = Timeouts(try_s=5.0, backoff=Backoff(0.0, 0.0))
 DONE = b'{"inserted":[],"changed":[]}'
@@ -301,12 +303,14 @@ def test_backoff_grows_to_cap_with_jitter():
 
 
 @pytest.mark.asyncio
-async def test_failover_rejects_oversized_request_before_sending():
-    channel = FakeChannel(DONE)
+async def test_failover_rejects_oversized_request_before_sending(monkeypatch):
+    node = ClusterReply("c", "n", "memory", "memory", 1, "n", 1, [], max_body_bytes=10)
+    channel = FakeChannel(encode(node, "json"))
+    monkeypatch.setattr("raftq.transport.failover.MAX_ENVELOPE_BYTES", 5)
     with pytest.raises(raftq.TooLarge) as refused:
-        await modify(channel, max_body_bytes=10)
+        await modify(channel)
     assert (refused.value.limit, refused.value.limit_name) == (10, "max_body_bytes")
-    assert channel.bodies == []
+    assert channel.bodies == [b"{}"]  # only the question
 
 
 @pytest.mark.asyncio

@@ -9,8 +9,8 @@ import pytest
 from raftq import Insert, InvalidRequest, Target, Task
 from raftq.client.calls import change_document, insert_document
 from raftq.model.tasks import with_value
-from raftq.model.values import MAX_VALUE_BYTES
 from raftq.wire.formats import decode
+from raftq.wire.sizes import MAX_VALUE_BYTES
 
 
 def task(text: bytes = b'"value":{"n":1}') -> Task:

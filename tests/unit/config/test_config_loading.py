@@ -130,7 +130,7 @@ def test_load_accepts_binary_size_suffix(tmp_path, text, bytes_):
         ("max_connections", "many", "a whole number"),
         ("max_connections", "9" * 5000, "a whole number"),
         ("max_body_bytes", "5XiB", "a whole number"),
-        ("max_body_bytes", "1023", "a whole number from 1024"),
+        ("max_value_bytes", "1023", "a whole number from 1024"),
         ("drain", "soon", "a duration from 0s to 600s"),
         ("insecure", "maybe", "true or false"),
     ],

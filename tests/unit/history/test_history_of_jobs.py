@@ -27,6 +27,7 @@ class Unprintable:
         raise RuntimeError
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_history_has_results_of_jobs_without_keep() -> None:
     app = raftq.App("/shop")
     results = {"plain": {"n": 1}, "none": None, "large": "é" * 2**20, "opaque": Unprintable()}

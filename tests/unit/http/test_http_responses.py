@@ -44,13 +44,13 @@ async def test_large_listing_response_arrives_complete(accept: str, tasks: int) 
     listing, wanted = "/v1/tasks?queue=/a&consistency=stale", ("Accept", accept)
     async with serving() as node, node.peer() as peer:
         inserts = [{"queue": "/a", "value": value}] * tasks
-        await peer.ask("POST", "/v1/modify", document={"inserts": inserts})
+        inserted = await peer.ask("POST", "/v1/modify", document={"inserts": inserts})
         answer = await peer.ask("GET", listing, wanted)
         headed = await peer.ask("HEAD", listing, wanted)
         after = await peer.ask("GET", "/livez")
     assert [task["value"] for task in answer.document()["tasks"]] == [value] * tasks
     assert (answer.headers["x-raftq-index"], answer.headers["x-raftq-consistency"]) == (
-        "1",
+        inserted.headers["x-raftq-index"],
         "stale",
     )
     assert headed.headers["content-length"] == str(len(answer.body))

@@ -94,6 +94,7 @@ def test_follow_up_raw_insert_with_taken_id_fails_job(jobs: InMemoryApp) -> None
     assert "only-once: exists" in failed.err
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_enqueue_inside_job_raises_early_at_request_limit() -> None:
     app, enqueued = App("/news"), list[int]()
 
@@ -114,11 +115,11 @@ def test_enqueue_inside_job_raises_early_at_request_limit() -> None:
             )
 
     with InMemoryApp(app) as jobs:
-        for text in ("short", "x" * 500_000):
+        for text in ("short", "x" * 250_000):
             enqueued.append(0)
             newsletter.enqueue(1_001, text)
             jobs.advance()
-    assert enqueued == [999, 6]
+    assert enqueued == [999, 15]
 
 
 def test_follow_up_with_own_key_waits_for_dependencies() -> None:

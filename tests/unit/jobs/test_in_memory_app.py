@@ -249,6 +249,7 @@ def test_in_memory_app_enforces_job_timeout():
 @pytest.mark.parametrize(
     ("result", "why"), [("x" * 2**20, "max_value_bytes"), ([float("inf")], "JSON")]
 )
+@pytest.mark.usefixtures("low_value_limit")
 def test_middleware_sees_failure_for_oversized_result(result, why):
     other, heard = App("/large"), []
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from free_ports import free_ports
+from raftq.wire.sizes import body_limit
 from raftq.wire.tokens import digest_of, entry_text
 from raftq_cluster import node as node_module
 from raftq_cluster.backends.memory import MemoryBackend
@@ -184,7 +185,7 @@ async def test_node_applies_limits_from_settings():
 
 def test_settings_and_service_limits_share_defaults():
     limits = node_module.Limits()
-    settings = Settings()
+    settings = Settings(max_body_bytes=body_limit(Settings().max_value_bytes))  # what 0 stands for
     shared = set(Settings.__struct_fields__) & set(limits.__slots__)
     assert len(shared) >= 6
     assert {name: getattr(limits, name) for name in shared} == {

@@ -143,14 +143,23 @@ async def test_connection_pauses_reading_at_in_flight_byte_limit() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
-        megabyte = b"x" * 2**20
-        for number in range(MAX_IN_FLIGHT_BYTES // 2**20 - 1):
-            connection.data_received(enqs(1, megabyte, first=number))
+        value = b"x" * 2**19
+        for number in range(MAX_IN_FLIGHT_BYTES // len(value) - 1):
+            connection.data_received(enqs(1, value, first=number))
             assert not transport.is_reading_paused
-        connection.data_received(enqs(1, megabyte))
+        connection.data_received(enqs(1, value))
         assert transport.is_reading_paused
         here.backend.release()
         assert not transport.is_reading_paused
+
+
+@pytest.mark.asyncio
+async def test_connection_lets_no_request_overtake_a_large_one() -> None:
+    async with room() as here:
+        connection, transport = here.connect()
+        here.backend.is_holding = True
+        connection.data_received(enqs(1, b"x" * (2**20 + 1)) + b"2 ping\n")
+        assert transport.is_reading_paused
 
 
 @pytest.mark.asyncio

@@ -241,3 +241,12 @@ def test_parser_runs_in_linear_time(stream: bytes) -> None:
     read(*[stream[at : at + 8_192] for at in range(0, len(stream), 8_192)])
     # It takes a millisecond. When the parser tried all splits, it took 60 s.
     assert time.process_time() - began_s < 1.0
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+@pytest.mark.parametrize("cut", [-20, -10, -9, -8])
+def test_parser_joins_long_body_wherever_its_last_chunk_begins(cut: int, end: bytes) -> None:
+    body = b"x" * (MAX_LINE_BYTES + 100)
+    stream = b"1 enq q %d %b%b2 deq q\n" % (len(body), body, end)
+    pieces = (stream[:50], stream[50:cut], stream[cut:])
+    assert read(*pieces, max_body_bytes=len(body)) == read(stream, max_body_bytes=len(body))

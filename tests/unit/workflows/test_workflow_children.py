@@ -292,6 +292,7 @@ def test_child_that_is_not_kept_leaves_no_task(app, jobs):
 
 
 @pytest.mark.parametrize("keep", [None, "1h"])
+@pytest.mark.usefixtures("low_value_limit")
 def test_result_that_is_too_large_for_the_journal_raises_in_the_parent(app, jobs, keep):
     @app.job(keep=keep)
     async def render() -> str:
@@ -316,11 +317,12 @@ def test_result_that_is_too_large_for_the_journal_raises_in_the_parent(app, jobs
         ({"value": 7}, "7"),
         ({"error": 7}, "InvalidRequest"),
         ({"omitted": "too long"}, "TooLarge"),
-        ({"value": "x" * 280_000}, "TooLarge"),
-        ({"value": 7, "meta": ["x" * 280_000]}, "TooLarge"),
+        ({"value": "x" * 400_000}, "TooLarge"),
+        ({"value": 7, "meta": ["x" * 400_000]}, "TooLarge"),
         (None, "RuntimeError"),
     ],
 )
+@pytest.mark.usefixtures("low_value_limit")
 def test_parent_gets_whatever_another_program_ends_its_child_with(app, jobs, result, raised):
     @app.job(external=True)
     def count() -> int: ...

@@ -13,6 +13,7 @@ from raftq.wire.formats import MAX_NESTING
 from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 from raftq.wire.workflows import ForkWorkflowRequest
 from raftq.workflows import runner
+from raftq.workflows.flow import LONG_BYTES
 from raftq_cluster.auth.tokens import Cap
 
 DEPTHS = [MAX_PAYLOAD_NESTING, MAX_PAYLOAD_NESTING + 1, MAX_NESTING - 1]
@@ -350,6 +351,7 @@ def test_cancel_compensates_workflow_whose_journal_is_full(app, jobs, log, monke
     assert (handle.read().state, log) == ("cancelled", ["refund"])
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_cancel_ends_workflow_whose_job_arguments_have_too_large_results(app, jobs):
     @app.job(keep="1d")
     def render() -> str:
@@ -529,7 +531,10 @@ def test_full_store_still_runs_signals_and_cancels_its_workflows(app, jobs, limi
     assert (approved.result(), cancelled.status().state) == (1, "cancelled")
 
 
-def test_is_long_also_counts_the_size_of_results(app, jobs):
+def test_is_long_also_counts_the_size_of_results(app, jobs, monkeypatch):
+    assert LONG_BYTES < runner.MAX_JOURNAL_BYTES / 2
+    monkeypatch.setattr("raftq.workflows.flow.LONG_BYTES", 900_000)
+
     @app.workflow
     def collect(flow) -> int:
         count = 0
@@ -539,7 +544,7 @@ def test_is_long_also_counts_the_size_of_results(app, jobs):
 
     handle = collect.enqueue()
     jobs.advance()
-    assert handle.result() < runner.MAX_JOURNAL_BYTES / 2
+    assert handle.result() == 1_000_000
 
 
 def test_enqueue_in_workflow_does_not_take_the_key_of_a_cancelled_workflow(app, jobs):

@@ -139,6 +139,7 @@ def test_snooze_in_step_counts_no_failure(app, jobs, log):
     assert (handle.result(), log) == (4, [log[0]] * 4)
 
 
+@pytest.mark.usefixtures("low_value_limit")
 def test_step_with_unstorable_result_is_not_repeated(app, jobs, log):
     def fetch() -> str:
         log.append("fetch")

@@ -606,7 +606,7 @@ def test_full_journal_fails_the_workflow_after_its_compensations(
 
 
 def test_map_fails_early_if_its_results_cannot_fit(app, jobs, shop, log):
-    sizes = [20_000]
+    sizes = [80_000]
 
     @app.job
     def render(number: int) -> str:

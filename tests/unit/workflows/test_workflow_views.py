@@ -75,10 +75,11 @@ def test_failures_and_problems_show_an_example_of_a_masked_error(app, jobs):
 @pytest.mark.parametrize(
     ("is_child", "size", "limit"),
     [
-        (True, 400_000, "max_payload_bytes is 262144"),
-        (False, 5_000_000, "max_value_bytes is 1048576"),
+        (True, 400_000, "max_value_bytes is 262144"),
+        (False, 400_000, "max_value_bytes is 262144"),
     ],
 )
+@pytest.mark.usefixtures("low_value_limit")
 def test_large_result_names_its_limit_and_the_remedy(app, jobs, is_child, size, limit):
     @app.job(keep="1h")
     def render() -> str:

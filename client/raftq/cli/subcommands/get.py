@@ -14,6 +14,7 @@ from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.output import json_text
 from raftq.wire.printable import printable
+from raftq.wire.sizes import ANY_VALUE_BYTES, LARGE_BYTES
 
 if TYPE_CHECKING:
     from raftq import Client, Task
@@ -92,7 +93,8 @@ def command(
                 for event in client.task_events(id_).events:
                     click.echo(event_text(event, for_people=printer.is_table))
             return
-        tasks = read_tasks(client, ids, omit_values=False)
+        max_bytes = LARGE_BYTES if printer.is_table and not value_only else ANY_VALUE_BYTES
+        tasks = read_tasks(client, ids, omit_values=False, max_value_bytes=max_bytes)
         if step is not None:
             _print_step(invocation, client, tasks[0].id, step)
         elif value_only:

@@ -24,6 +24,7 @@ from raftq.cli.job_search import (
 )
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.wire.names import SCHEDULES_SUFFIX
+from raftq.wire.sizes import LISTED_BYTES
 
 if TYPE_CHECKING:
     from raftq import Client, Task
@@ -134,7 +135,8 @@ def _list_jobs(
 def _matching(
     invocation: Invocation, client: "Client", path: str, **selection: Any
 ) -> Iterator["Task"]:
-    return find_jobs(invocation, client, path=spelled_path(client, path), **selection)
+    path = spelled_path(client, path)
+    return find_jobs(invocation, client, path=path, max_value_bytes=LISTED_BYTES, **selection)
 
 
 def _report_retrying(

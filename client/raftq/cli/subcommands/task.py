@@ -7,6 +7,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.suggestions import warn_if_unknown_queue
+from raftq.wire.sizes import LISTED_BYTES
 
 _SUBCOMMANDS: Final = {
     "Commands": {
@@ -90,7 +91,13 @@ def list_tasks(  # noqa: PLR0913 - one for each option
     printer = invocation.printer
     with invocation.client() as client:
         if after:  # not a cursor: it selects the tasks that wait for the task with this id
-            tasks = client.page(queue, after=after, limit=limit, omit_values=not values).tasks
+            tasks = client.page(
+                queue,
+                after=after,
+                limit=limit,
+                omit_values=not values,
+                max_value_bytes=LISTED_BYTES,
+            ).tasks
         else:
             tasks = client.tasks(
                 queue=queue,
@@ -99,16 +106,12 @@ def list_tasks(  # noqa: PLR0913 - one for each option
                 key=task_key,
                 limit=limit,
                 omit_values=not values,
+                max_value_bytes=LISTED_BYTES,
             )
         total = len(tasks)
         if lists_whole_queue and total == limit:  # there may be more, so count them
             total = sum(counts.tasks for counts in client.queues(exact=queue))
         now_ms = client.time() if printer.is_table else 0
-        printer.rows(
-            TASKS if values else TASKS_WITHOUT_VALUES,
-            tasks,
-            now_ms=now_ms,
-            total=total,
-        )
+        printer.rows(TASKS if values else TASKS_WITHOUT_VALUES, tasks, now_ms=now_ms, total=total)
         if lists_whole_queue and not tasks:
             warn_if_unknown_queue(invocation, client, queue)

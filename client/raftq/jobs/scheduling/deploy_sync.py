@@ -21,7 +21,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from raftq.client.async_client import AsyncClient
+from raftq.client.async_client import AsyncClient, calls_of
 from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.config import DEFAULT_POOL
 from raftq.jobs.definition import JobDefinition, spec_of
@@ -86,6 +86,7 @@ class DeploySync:
                 _log.debug("cannot update schedules and limits: %s", error)
 
     async def _write(self, client: AsyncClient) -> None:
+        await calls_of(client).learn_limits()
         current = await self._update_records(client)
         newly_current = [
             function for function in current if function.queue not in self._current_queues

@@ -23,11 +23,11 @@ from msgspec import Raw, Struct, field
 
 from raftq.wire.command_line import command_line
 
-MAX_PAYLOAD_BYTES: Final = 256 * 1024  # as JSON: the arguments, one result, or one signal
+MAX_PAYLOAD_BYTES: Final = 256 * 1024  # as JSON: one signal, or one chunk of a stream
 MAX_PAYLOAD_NESTING: Final = 100  # leaves room for the levels that a journal's entry adds
 MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, and of each field
 MAX_ENTRIES: Final = 50_000  # of a journal
-MAX_JOURNAL_BYTES: Final = 16 * 2**20
+MAX_JOURNAL_BYTES: Final = 64 * 2**20
 MAX_UNREAD_BYTES: Final = 2**20  # of the signals in a journal, and again of those in an inbox
 SIGNAL_BYTES: Final = 400  # counted for each of them, because it may take an entry of its own
 MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals

@@ -4,14 +4,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from random import Random
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
 from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, Sink
 from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import IMPORT, Operation
+from raftq_cluster.core.operations import IMPORT, UPLOADED, Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_RESPONSE: Final = "the database does not respond"
@@ -53,7 +53,8 @@ class Batch:
 
     def is_import(self) -> bool:
         """Return whether the batch has a step of an import. Each step is a proposal of its own."""
-        return any(proposal.operations[0][0] == IMPORT for proposal in self.proposals)
+        firsts: list[Any] = [proposal.operations[0] for proposal in self.proposals]
+        return any((it.operation if it[0] == UPLOADED else it)[0] == IMPORT for it in firsts)
 
     def outcomes_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
         """Return the outcomes of all proposals if none of them changes the state.

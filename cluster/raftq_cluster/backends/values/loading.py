@@ -28,7 +28,6 @@ from raftq_cluster.core.outcomes import Outcome, ValueRow
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.task_logs import describe_value
 
 # An export loads values when it has this many bytes of them, or this many records.
@@ -209,7 +208,7 @@ class ValueLoader:
 
 
 def _is_readable(row: ValueRow, loaded: Loaded) -> bool:
-    return not isinstance(row.value, Stored) or row.value in loaded
+    return all(stored in loaded for _, stored in references.in_result(row))
 
 
 def _unreadable(id_: str) -> str:

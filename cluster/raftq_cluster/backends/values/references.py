@@ -4,8 +4,15 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 from zlib import crc32
 
-from raftq_cluster.core.outcomes import ChunkRow, TaskRow
-from raftq_cluster.core.snapshots.snapshot import CHUNK, TASK_KINDS, Record, reference_in
+from raftq_cluster.core.field_types import job_header_of, with_fields
+from raftq_cluster.core.outcomes import OPTIONAL_POSITION, ChunkRow, TaskRow
+from raftq_cluster.core.snapshots.snapshot import (
+    CHUNK,
+    TASK_KINDS,
+    Record,
+    references_in,
+    references_of_task,
+)
 from raftq_cluster.core.stored_value import Stored, Value
 
 Reference: TypeAlias = tuple[str, Stored]  # with the id of its task or chunk
@@ -25,8 +32,8 @@ def in_result(result: Any) -> list[Reference]:
 def _collect(items: Iterable[Any], found: list[Reference]) -> None:
     for item in items:
         if type(item) is TaskRow:
-            if type(value := item[_VALUE]) is Stored:
-                found.append((item[0], value))
+            if type(item[_VALUE]) is Stored or item[OPTIONAL_POSITION]:
+                found += references_of_task(item)
         elif type(item) is ChunkRow:
             if type(item.value) is Stored:
                 found.append((item.id, item.value))
@@ -50,7 +57,7 @@ def replace_in_result(result: Any, replace: Replace) -> Any:
 
 def in_records(records: Iterable[Record]) -> list[Reference]:
     """Return the references in the records of tasks and chunks, in order."""
-    return list(filter(None, map(reference_in, records)))
+    return [reference for record in records for reference in references_in(record)]
 
 
 def replace_in_records(records: Iterable[Record], replace: Replace) -> list[Record]:
@@ -72,9 +79,11 @@ def _replaced_chunk(chunk: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]
 
 def _replaced(row: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:
     value = row[_VALUE]
-    if type(value) is not Stored:
-        return row
-    return (*row[:_VALUE], replace(value), *row[_VALUE + 1 :])
+    if type(value) is Stored:
+        row = (*row[:_VALUE], replace(value), *row[_VALUE + 1 :])
+    if len(row) > OPTIONAL_POSITION and type(header := job_header_of(row[-1])) is Stored:
+        row = (*row[:-1], with_fields(row[-1], job_header=replace(header)))
+    return row
 
 
 def size_of(references: Iterable[Reference]) -> int:

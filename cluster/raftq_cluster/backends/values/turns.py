@@ -6,13 +6,16 @@ because a claim has leased its tasks by then. A read that waits has no value in 
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Final
 from weakref import WeakValueDictionary
 
+from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.values.references import Reference, size_of
 from raftq_cluster.backends.values.source import Loaded, ValueSource
 
 MAX_LANE_BYTES: Final = 2 * 2**20  # no further read of a lane begins while it is loading this much
+LARGE_READS: Final = 2  # at a time, of all lanes, so that memory does not grow with their number
 MAX_WAIT_S: Final = 10.0  # for a turn
 
 
@@ -28,6 +31,7 @@ class Turns:
 
     def __init__(self, source: ValueSource) -> None:
         self._source = source
+        self._large_reads = asyncio.Semaphore(LARGE_READS)
         self._lanes = WeakValueDictionary[tuple[str, bool], _Lane]()
 
     async def read(self, references: Sequence[Reference], *, is_query: bool) -> Loaded:
@@ -45,7 +49,8 @@ class Turns:
         lane.loading_bytes += size_bytes
         try:
             await asyncio.sleep(0)  # a read from the page cache does not yield to the event loop
-            return await self._source.read(references)
+            async with self._large_reads if size_bytes > LARGE_BYTES else nullcontext():
+                return await self._source.read(references)
         finally:
             lane.loading_bytes -= size_bytes
             lane.has_shrunk.set()

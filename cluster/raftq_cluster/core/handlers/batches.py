@@ -11,7 +11,7 @@ the next one. In random order, that task displaces other members, because it mig
 """
 
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
-from raftq_cluster.core.field_types import OptionalFields, headers_of
+from raftq_cluster.core.field_types import OptionalFields, content_bytes
 from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
@@ -67,7 +67,7 @@ def take_members(state: State, queue: Queue, max_bytes: int) -> list[Task]:
         while len(members) >= limit:
             queue.add_ready(members.pop())
         members.append(task)
-        max_bytes -= len(task.value) + len(task.shared.err) + len(headers_of(task.shared.optional))
+        max_bytes -= len(task.value) + len(task.shared.err) + content_bytes(task.shared.optional)
         if len(members) == limit or max_bytes <= 0 or not _has_next(queue, group):
             return members
 

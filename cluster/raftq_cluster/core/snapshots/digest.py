@@ -71,9 +71,9 @@ class IncrementalDigest:
             if record[0] == snapshot.GRACE:
                 continue
             self._advance(record)
-            if (reference := snapshot.reference_in(record)) is not None:
+            if references := snapshot.references_in(record):
                 self.unloaded.append(self._hashed_form(record))
-                size += len(reference[1])
+                size += sum([len(stored) for _, stored in references])
             else:
                 size += self._add(self._hashed_form(record))
             if size >= SLICE_BYTES:

@@ -12,7 +12,7 @@ be ``CHANGED_PATTERN`` records.
 from hashlib import blake2b
 from typing import Final
 
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots.digest import canonical_bytes
@@ -41,6 +41,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     SETTING,
     TAIL,
     TOKEN_BUCKET,
+    UPLOAD,
     WAITING,
     Record,
 )
@@ -66,6 +67,7 @@ _NOT_EXPORTED: Final = (
     ENDED,
     FAILURE,
     LOCKED_BY,
+    UPLOAD,
     END,
 )
 # Kinds that are exported, but can differ after an import. The importing store merges ``FIRST_VERSIONS`` with its own,
@@ -169,8 +171,8 @@ def _size(record: Record) -> int:
     kind = record[0]
     if kind in _TASKS:
         _, _seq, row = record
-        headers = headers_of(row[OPTIONAL_POSITION]) if len(row) > OPTIONAL_POSITION else b""
-        return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR]) + len(headers)
+        beside_bytes = content_bytes(row[OPTIONAL_POSITION]) if len(row) > OPTIONAL_POSITION else 0
+        return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR]) + beside_bytes
     if kind == LOGS:
         _, _id, status = record[:3]
         return RECORD_BYTES + len(status) + names_bytes(record[-1])

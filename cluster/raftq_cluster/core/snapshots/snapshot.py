@@ -22,9 +22,10 @@ from raftq_cluster.core.field_types import (
     Moment,
     Number,
     Positive,
+    job_header_of,
 )
 from raftq_cluster.core.operations import Configure
-from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.state import State
 from raftq_cluster.core.stored_value import Stored, Value
@@ -32,6 +33,7 @@ from raftq_cluster.core.tables.copy_on_write import CopyOnWrite
 from raftq_cluster.core.tables.docs import Doc, DocSet
 from raftq_cluster.core.tables.first_versions import SLOTS
 from raftq_cluster.core.tables.idempotency import Block
+from raftq_cluster.core.tables.offered_values import job_header_id
 from raftq_cluster.core.tables.prefixes import PHASES
 from raftq_cluster.core.tables.queue import Queue, SavedQueue
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -61,6 +63,7 @@ LOGS: Final = 22  # a task has logs; its chunks and tails follow, each log in or
 CHUNK: Final = 23
 TAIL: Final = 24
 PAUSE: Final = 25  # a pause or a snooze; see ``tables/pauses``
+UPLOAD: Final = 40  # one part of an upload; see ``tables/uploads``
 PREFIX: Final = 30  # a prefix that moves or has moved between shards
 
 # One log entry does a limited amount of work. These kinds describe what is left for later entries.
@@ -108,6 +111,8 @@ RECORDS: Final[Mapping[int, Any]] = {
     TOKEN_BUCKET: tuple[str, _EmptyAtUs, Moment],
     PAUSE: tuple[str, str | None, bool, Moment, str],  # a ``Pause``
     LOCKED_BY: tuple[str],
+    # the upload's id and expiry, the part's offset and data
+    UPLOAD: tuple[str, Moment, Count, bytes],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
     # the task's id, its status, ``TaskLogs.cancel_end``, the starts of its three logs, ``attempt_start``,
@@ -184,6 +189,7 @@ class Snapshot:
             ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
             self._doc_records(state.docs.sets()),
             self._key_records(state.keys.blocks()),
+            _upload_records(state),
         ]
 
     def __iter__(self) -> "Snapshot":
@@ -271,6 +277,16 @@ def _counted(records: Iterable[Record]) -> Iterator[Record]:
     yield (END, count)
 
 
+def _upload_records(state: State) -> list[Record]:
+    records: list[Record] = []
+    for id_, upload in state.uploads.by_id.items():
+        offset = 0
+        for part in upload.parts:
+            records.append((UPLOAD, id_, upload.expires_at, offset, part))
+            offset += len(part)
+    return records
+
+
 def import_records(state: State) -> list[Record]:
     """Return the ``IMPORT`` record of the current or last import, or an empty list if there was no import."""
     import_progress = state.import_progress
@@ -300,15 +316,24 @@ def records_of_logs(logs: SavedLogs) -> Iterator[Record]:
             yield (TAIL, logs.id, log.name, log.tail_start, log.end, log.tail)
 
 
-def reference_in(record: Record) -> tuple[str, Stored] | None:
-    """Return the id and the value of a task's or chunk's record, if that value is on disk."""
+def references_in(record: Record) -> list[tuple[str, Stored]]:
+    """Return the id and the reference of each value in a record that is on disk."""
     if record[0] in TASK_KINDS:
-        # Its fields are the last item, also in the form that a digest hashes.
-        value = record[-1][_TASK_VALUE]
-        return (record[-1][0], value) if type(value) is Stored else None
+        return references_of_task(record[-1])  # also in the form that a digest hashes
     if record[0] == CHUNK and type(record[-1]) is Stored:
-        return chunk_id(record[1], record[2], record[3]), record[-1]
-    return None
+        return [(chunk_id(record[1], record[2], record[3]), record[-1])]
+    return []
+
+
+def references_of_task(fields: tuple[Any, ...]) -> list[tuple[str, Stored]]:
+    """Like :func:`references_in`, for the fields of a ``TaskRow``: its value, then its ``job_header``."""
+    value = fields[_TASK_VALUE]
+    found = [(fields[0], value)] if type(value) is Stored else []
+    if len(fields) > OPTIONAL_POSITION:
+        header = job_header_of(fields[OPTIONAL_POSITION])
+        if type(header) is Stored:
+            found.append((job_header_id(fields[0]), header))
+    return found
 
 
 def doc_record(doc: Doc) -> Record:

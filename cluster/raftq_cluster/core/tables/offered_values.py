@@ -3,11 +3,43 @@
 from collections import deque
 from typing import Final, TypeAlias
 
+from raftq_cluster.core.field_types import job_header_of, with_fields
+from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_logs import Chunk
 
-Holder: TypeAlias = Task | Chunk
-"""What has a value that can be on disk. Both have an ``id`` and a ``value``."""
+JOB_HEADER: Final = "header"  # in the id of a ``JobHeader``, in the place of the name of a log
+
+
+class JobHeader:
+    """Stands for ``OptionalFields.job_header`` of a task, so that the backend can treat it like a value."""
+
+    __slots__ = ("task",)
+
+    def __init__(self, task: Task) -> None:
+        self.task = task
+
+    @property
+    def id(self) -> str:
+        return job_header_id(self.task.id)
+
+    @property
+    def value(self) -> Value:
+        return job_header_of(self.task.shared.optional)
+
+    @value.setter
+    def value(self, value: Value) -> None:
+        shared = self.task.shared  # no other task has it, because it has optional fields
+        shared.optional = with_fields(shared.optional, job_header=value)
+
+
+def job_header_id(task_id: str) -> str:
+    """Return the name by which value files and other nodes know the header of a job."""
+    return f"{task_id} {JOB_HEADER}"
+
+
+Holder: TypeAlias = Task | Chunk | JobHeader
+"""What has a value that can be on disk. Each has an ``id`` and a ``value``."""
 
 NEVER: Final = 2**40  # a size that no value has
 OFFER_BYTES: Final = (

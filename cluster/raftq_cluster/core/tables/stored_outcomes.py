@@ -17,7 +17,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core import outcomes
-from raftq_cluster.core.field_types import OptionalFields, headers_of, needs_of
+from raftq_cluster.core.field_types import OptionalFields, content_bytes, needs_of
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 
 _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
@@ -123,8 +123,9 @@ def _stored_task(row: TaskRow, optional_count: int) -> Fields:
     if not optional_count:
         return stored
     optional: Fields = row.optional
-    if len(optional) != optional_count or headers_of(optional) or needs_of(optional):
-        optional = OptionalFields(*optional)._replace(headers=b"", needs="")[:optional_count]
+    if len(optional) != optional_count or content_bytes(optional) or needs_of(optional):
+        emptied = OptionalFields(*optional)._replace(headers=b"", needs="", job_header=b"")
+        optional = emptied[:optional_count]
     return stored + optional
 
 

@@ -3,11 +3,13 @@
 Each node decides this for itself, outside the log. So nothing here changes what an operation does.
 """
 
+from raftq_cluster.core.field_types import job_header_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables.copy_on_write import save_before_change
-from raftq_cluster.core.tables.offered_values import Holder, OfferedValues
+from raftq_cluster.core.tables.offered_values import JOB_HEADER, Holder, JobHeader, OfferedValues
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_logs import Chunk
 
 
 def offer_value(state: State, holder: Holder) -> None:
@@ -17,11 +19,18 @@ def offer_value(state: State, holder: Holder) -> None:
         state.offered.add(holder, value)
 
 
+def offer_job_header(state: State, task: Task) -> None:
+    """Do the same for a task's ``job_header``, if it has one."""
+    if job_header_of(task.shared.optional):
+        offer_value(state, JobHeader(task))
+
+
 def offer_values_from(state: State, min_bytes: int) -> None:
     """Offer all values of at least this size, those that tasks and chunks have now and all future ones."""
     state.offered = OfferedValues(min_bytes)
     for task in state.tasks.values():
         offer_value(state, task)
+        offer_job_header(state, task)
     for logs in state.logs.values():
         for chunk in logs.chunks():
             offer_value(state, chunk)
@@ -32,13 +41,16 @@ def holder_of(state: State, id_: str) -> Holder | None:
     task_id, _, place = id_.partition(" ")
     if not place:
         return state.tasks.get(id_)
+    if place == JOB_HEADER:
+        return JobHeader(state.tasks[task_id]) if task_id in state.tasks else None
     name, _, start = place.partition(" ")
     return state.logs_of(task_id).log(name).chunk_at(start)
 
 
 def has_value(state: State, holder: Holder, value: Value) -> bool:
     """Return whether a task or chunk still exists, and has this very object as its value."""
-    return holder.value is value and holder_of(state, holder.id) is holder
+    owner = holder.task if isinstance(holder, JobHeader) else holder
+    return holder.value is value and holder_of(state, owner.id) is owner
 
 
 def swap_value(state: State, holder: Holder, old: Value, new: Value) -> None:
@@ -49,9 +61,10 @@ def swap_value(state: State, holder: Holder, old: Value, new: Value) -> None:
     if not has_value(state, holder, old):
         return
     sign = 1 if isinstance(new, Stored) else -1
-    if isinstance(holder, Task):
-        save_before_change(state.copies, holder)
-        state.count_stored(holder.queue, len(old), sign)
+    if not isinstance(holder, Chunk):
+        task = holder if isinstance(holder, Task) else holder.task
+        save_before_change(state.copies, task)
+        state.count_stored(task.queue, len(old), sign)
     else:
         logs = state.logs[holder.task_id]
         save_before_change(state.copies, logs)

@@ -81,9 +81,9 @@ export function celeryCall(value) {
 }
 
 // The value of a task on one line.
-export function valuePreview({ value, value_b64: bytes }) {
+export function valuePreview({ value, value_b64: bytes, value_size: length, value_start: start }) {
   if (bytes !== undefined) return `${exact(atob(bytes).length)} bytes`
-  if (value === undefined) return '(value too large to list)'
+  if (value === undefined) return length ? `(${size(Number(length))}) ${start ?? ''}…` : '(value not loaded)'
   const called = celeryCall(value)
   if (called) return `${called.name}(${called.args})`.slice(0, MAX_LINE)
   const named = argumentsOf(value)?.map(([name, args]) => `${name}=${JSON.stringify(args)}`).join(', ')

@@ -35,6 +35,7 @@ const breadcrumbOf = (base, state) => html`
   <a href="queues.html">Queues</a><span>/</span><a href="${queuePage(base, state)}">${base}</a>`
 const titleOf = (name, id) => html`${name} <span class="id">${id}</span>`
 
+const MAX_SHOWN_BYTES = 2 ** 20 // of a larger value, the page shows the size and the beginning
 const indented = (value) => JSON.stringify(value, null, 4).replaceAll('\n', '\n    ')
 
 const jsonOf = (value, indent) => (value === null || value === undefined ? '' : JSON.stringify(value, null, indent))
@@ -69,7 +70,8 @@ function valueSection(task, name) {
 }
 
 const resultSection = (task) => section('Result', `retained until ${formatTime(task.at, now())}`, html`
-  <pre class="call" tabindex="0">${JSON.stringify(task.value?.['#']?.result ?? null, null, 4)}</pre>`)
+  <pre class="call" tabindex="0">${task.value_size ? `Too large to show: raftq get ${task.id} --value`
+    : JSON.stringify(task.value?.['#']?.result ?? null, null, 4)}</pre>`)
 
 // If some dependents are not shown, the command lists them all.
 function dependencySection(data) {
@@ -196,7 +198,7 @@ class Task extends Page {
   }
 
   async loadTask() {
-    const task = await read(this.address, {}, { isExact: true })
+    const task = await read(this.address, { max_value_bytes: MAX_SHOWN_BYTES }, { isExact: true })
     const history = await this.historyOf(task)
     const base = baseQueue(task.queue)
     const { state } = task

@@ -15,10 +15,12 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from raftq.wire.formats import encode
+from raftq_cluster.core.operations import Target
 from raftq_cluster.dialects.entroq import errors, protobuf, protojson
 from raftq_cluster.dialects.entroq.handlers import METHODS, Call, DependencyRefused, list_task_rows
 from raftq_cluster.dialects.entroq.requests import UnsupportedError
 from raftq_cluster.dialects.entroq.responses import Json, tasks_json
+from raftq_cluster.dialects.oversized import dead_letter
 from raftq_cluster.service.refusals import Refusal
 
 SERVICE: Final = "/api.EntroQ/"
@@ -27,6 +29,7 @@ HEALTH: Final = "/grpc.health.v1.Health/Check"
 ROWS_PER_CHUNK: Final = 100
 # Larger messages are translated in a thread, because that can take milliseconds.
 THREAD_THRESHOLD_BYTES: Final = 32 * 1024
+MAX_CLAIM_BYTES: Final = 4 * 2**20  # the largest message that gRPC's clients receive by default
 # Limits for the message and the details of an error, because clients and proxies reject long headers.
 MAX_MESSAGE_CHARS: Final = 1_000
 MAX_DETAILS_BYTES: Final = 2_048
@@ -80,15 +83,26 @@ async def run_method(
             )
             await asyncio.sleep(0)
         return
+    while True:
+        document = await _run_handler(call, name, request)
+        response = await _encode_response(in_thread, rpc.response, document)
+        if len(response) <= MAX_CLAIM_BYTES or name not in ("Claim", "TryClaim"):
+            break
+        task, limit = document["task"], f"the {MAX_CLAIM_BYTES} bytes that a gRPC client receives"
+        target = Target(task["id"], task["version"])
+        await dead_letter(call.service, target, task["queue"], task["claimantId"], limit)
+    yield _frame(response)
+
+
+async def _run_handler(call: Call, name: str, request: Any) -> Json:
     method = METHODS[name]
     try:
-        document = await method.handler(call, method.message_type.read(request))
+        return await method.handler(call, method.message_type.read(request))
     except Refusal as refusal:
         if name == "Claim" and refusal.code == "unavailable":
             # Report DEADLINE_EXCEEDED, because EntroQ's client retries after it. Any other error ends its workers.
             raise TimeoutError from None
         raise
-    yield _frame(await _encode_response(in_thread, rpc.response, document))
 
 
 def health_response(body: bytes, *, is_ready: bool) -> bytes:

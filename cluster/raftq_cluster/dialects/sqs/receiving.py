@@ -15,16 +15,19 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from raftq.wire import documents as wire
+from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import headers_of, moved_at_of
+from raftq_cluster.core.field_types import headers_of, job_header_of, moved_at_of
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, Modified, Renewed, TaskRow
 from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Tasks
+from raftq_cluster.dialects.oversized import dead_letter
 from raftq_cluster.dialects.sqs import calls, catalog
 from raftq_cluster.dialects.sqs import message_format as fmt
 from raftq_cluster.dialects.sqs.calls import FINGERPRINT, Call, digest
 from raftq_cluster.dialects.sqs.definitions import (
     ACCOUNT,
+    MAX_MESSAGE_BYTES,
     MAX_VISIBILITY_S,
     MAX_WAIT_S,
     PREFIX,
@@ -98,7 +101,7 @@ async def receive_message(call: Call, request: Receive) -> Reply:
 
 
 async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tuple[TaskRow, ...]:
-    """Return the claimed tasks to deliver. Move those that were received too often to the dead-letter queue.
+    """Return the claimed tasks to deliver. Dead-letter those that were received too often, or are too large.
 
     If a move fails, the task's lease expires, and a later receive tries again.
     """
@@ -106,7 +109,12 @@ async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tup
     deliverable = []
     moves: list[op.Operation] = []
     for row in rows:
-        if target and _receive_count(row) > max_count and await catalog.cached(call, target):
+        if len(row.value) + len(job_header_of(row.optional)) > MAX_MESSAGE_BYTES:
+            limit = f"the {MAX_MESSAGE_BYTES} bytes of an SQS message"
+            await dead_letter(
+                call.service, op.Target(row.id, row.version), row.queue, row.claimant, limit
+            )
+        elif target and _receive_count(row) > max_count and await catalog.cached(call, target):
             error = f"received {max_count} times without being deleted"
             undelivered = row.claims - _receive_count(row) + 1
             move = op.Change(row.id, row.version, target, op.DELAY, attempt=undelivered, err=error)
@@ -134,7 +142,7 @@ def _modify(
 
 
 def _message_of(call: Call, queue: Queue, row: TaskRow, request: Receive, key: str) -> Reply:
-    body = fmt.body_of(row.data)
+    body = fmt.body_of(task_data(row))
     receipt = _Receipt(
         row.id, row.created, row.version, row.claims, row.serial, row.claimant, row.queue, key
     )
@@ -170,7 +178,7 @@ def _system_attributes(
     }
     if queue.is_fifo:
         attributes["SequenceNumber"] = sequence_number(row.serial)
-        attributes["MessageDeduplicationId"] = sha256(row.data).hexdigest()
+        attributes["MessageDeduplicationId"] = sha256(task_data(row)).hexdigest()
     for name in (fmt.TRACE_HEADER, "MessageGroupId", "MessageDeduplicationId"):
         text = headers.get(fmt.SYSTEM + name)
         if text and not fmt.INVALID_CHARACTER.search(text):

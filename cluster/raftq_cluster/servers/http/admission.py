@@ -70,16 +70,16 @@ class Client:
 
     def check_length(self) -> None:
         """Raise the ``Refusal`` ``too_large`` if the request's ``Content-Length`` exceeds the limit."""
-        self._new_body().check_size(self._request.content_length or 0)
+        self._new_body(may_be_large=True).check_size(self._request.content_length or 0)
 
-    async def body(self) -> bytes:
-        """Return the whole body, once it is this client's turn to decode it.
+    async def body(self, *, may_be_large: bool = False) -> bytes:
+        """Return the whole body, once it is this client's turn to decode it. See ``AdmissionControl.new_body``.
 
         Raises:
             Refusal: ``too_large``, ``too_busy``, ``request_timeout``, ``unsupported_media_type``
                 (a content encoding).
         """
-        request, buffer = self._request, self._new_body()
+        request, buffer = self._request, self._new_body(may_be_large=may_be_large)
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
         if request.content.is_eof():  # the common case: the body arrived with the headers
@@ -90,8 +90,9 @@ class Client:
         await self._admission.wait_to_decode(self.service, body)
         return body
 
-    def _new_body(self) -> RequestBody:
-        return self._admission.new_body(self.service, connection_of(self._request).body_memory)
+    def _new_body(self, *, may_be_large: bool) -> RequestBody:
+        memory = connection_of(self._request).body_memory
+        return self._admission.new_body(self.service, memory, may_be_large=may_be_large)
 
     async def _receive(self, buffer: RequestBody) -> bytes:
         """Read a body that is still arriving. One with a ``Content-Length`` is charged in advance."""

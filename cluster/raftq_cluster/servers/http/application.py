@@ -17,6 +17,7 @@ from aiohttp import web
 
 from raftq.wire.codes import CODES
 from raftq.wire.formats import Format
+from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verbs import VerbSpec
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
@@ -44,6 +45,7 @@ from raftq_cluster.servers.http.requests import (
 )
 from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol.large_values import build, decode_large, render
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
 
@@ -230,15 +232,20 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
         if parameters := query_parameters(request.rel_url.raw_query_string):
             name, _ = parameters[0]
             raise unknown_parameter(name, "the fields of this request belong in its body")
-        body = await client.body()
-        document = read_document(body, verb.request, fmt)
+        body = await client.body(may_be_large=True)
+        if is_large := len(body) > LARGE_BYTES:
+            document = await decode_large(service, body, verb.request, fmt)
+        else:
+            document = read_document(body, verb.request, fmt)
         if has_key:
             take_key_header(request, document)
         # The format of task values. They occur in the request of ``modify``, and in the response of other verbs.
         values_fmt = fmt if verb.name == "modify" else response_fmt
         if isinstance(verb, CompoundVerb):
             index, outcomes = await _run_together(context, service, verb, document, fmt, len(body))
-            reply = verb.render(index, outcomes, response_fmt)
+            reply = await render(
+                service, outcomes, partial(verb.render, index, outcomes, response_fmt)
+            )
         elif (
             batched_verb is not None
             and len(body) <= MAX_BATCHED_BODY_BYTES
@@ -250,7 +257,7 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
             reply = batched_verb.render(index, outcome, values_fmt)
         elif len(body) > LARGE_BODY_BYTES and not verb.wait_ms(document):
             async with quotas.write_scheduler.hold_slot(service.tenant):
-                index, reply = await call(service, verb, document, values_fmt)
+                index, reply = await call(service, verb, document, values_fmt, is_large=is_large)
         else:
             index, reply = await call(service, verb, document, values_fmt)
         if not quotas.unread.has_capacity(service.tenant):
@@ -271,7 +278,10 @@ async def _run_together(
     """Submit the operations of a compound verb, in the way that ``_body_handler`` describes for the request's size."""
     if size_bytes > LARGE_BODY_BYTES:
         async with context.service.quotas.write_scheduler.hold_slot(service.tenant):
-            return await service.run(verb.build(service, document, fmt))
+            is_large = size_bytes > LARGE_BYTES
+            return await service.run(
+                await build(service, verb.build, document, fmt, is_large=is_large)
+            )
     operations = verb.build(service, document, fmt)
     if size_bytes > MAX_BATCHED_BODY_BYTES:
         return await service.run(operations)

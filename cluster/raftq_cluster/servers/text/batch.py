@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, MalformedError, decode, sniff
 from raftq.wire.queues import QueuesReply, QueuesRequest
+from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome
@@ -24,6 +25,7 @@ from raftq_cluster.service import verbs
 from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import numbered_tasks
+from raftq_cluster.service.protocol.large_values import decode_large
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 from raftq_cluster.service.verbs import VERBS, OperationVerb
 
@@ -205,6 +207,10 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
         raise Refusal("not_found", f"there is no verb {_decode_name(name)[:40]!r}; see: RID help")
     batch.service.check_token()  # an anonymous client's document is not even decoded
     fmt = sniff(rest)
+    if len(rest) > LARGE_BYTES:
+        run_large = partial(_call_large, batch.service, verb, rest, fmt)
+        batch.queries.append(Query(rid, run_large, fmt, partial(replies.fail, rid, fmt)))
+        return
     document = _decode_document(rest, verb.request, fmt)
     if not isinstance(verb, OperationVerb) or not verb.is_operation(document):
         run = partial(verbs.call, batch.service, verb, document, fmt)
@@ -219,6 +225,13 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     else:
         batch.operations.append(operation)
         batch.reply_specs.append(reply_spec)
+
+
+async def _call_large(
+    service: ServiceApi, verb: verbs.Verb, body: bytes, fmt: Format
+) -> tuple[int, Reply]:
+    document = await decode_large(service, body, verb.request, fmt)
+    return await verbs.call(service, verb, document, fmt, is_large=True)
 
 
 def _stats(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:

@@ -25,6 +25,7 @@ from typing import Literal, TypeAlias, cast
 
 import structlog
 
+from raftq.wire import sizes
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.text import replies
@@ -100,6 +101,7 @@ class Connection(asyncio.Protocol):
         # Starting requests.
         self._pending: list[Request] = []
         self._pending_bytes = 0
+        self._large_bytes = 0  # the size of a large request in flight, which runs alone
         self._is_start_scheduled = False  # a callback will start pending requests
         rate = service.limits.max_text_rate
         self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
@@ -236,6 +238,10 @@ class Connection(asyncio.Protocol):
         ``charged_bytes`` count as in flight until the batch is answered. If one read is split into several batches,
         the first batch is charged for all of them, and the others for nothing.
         """
+        if charged_bytes > sizes.LARGE_BYTES:
+            # It takes several log entries, so later requests would overtake it. They wait for its reply.
+            self._pending[:0], requests = requests[1:], requests[:1]
+            self._large_bytes, charged_bytes = charged_bytes, 0
         pacer = self._pacer
         # Reading the CPU clock is costly, so only large requests are timed, and every batch after a long one.
         is_timed = pacer.was_long or charged_bytes >= LARGE_BYTES * len(requests)
@@ -311,6 +317,8 @@ class Connection(asyncio.Protocol):
         """
         if self._state in (_State.LINGERING, _State.LOST):
             return
+        if self._large_bytes and not self._session.in_flight:
+            self._large_bytes = 0
         refused = self._count_received()
         if refused is not None:
             self._end_if_stuck(refused)
@@ -329,6 +337,7 @@ class Connection(asyncio.Protocol):
     def _count_received(self) -> Refused | None:
         """Update the count of unanswered request bytes. Return a refusal if it would exceed the shared limit."""
         held_bytes = self._parser.held_bytes + self._pending_bytes + self._session.in_flight_bytes
+        held_bytes += self._large_bytes
         # Round down, so that small requests do not change the shared count.
         held_bytes -= held_bytes % COUNTED_BYTES
         return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
@@ -342,6 +351,7 @@ class Connection(asyncio.Protocol):
         """Return whether the client reads its replies, and is below its limits for requests in flight."""
         return (
             self._is_writable
+            and not self._large_bytes
             and self._session.in_flight < self._pacer.max_in_flight
             and self._session.in_flight_bytes < MAX_IN_FLIGHT_BYTES
         )

@@ -146,7 +146,7 @@ class RequestParser:
                 self.held_bytes += len(data)
                 if self.held_bytes < self._wanted_bytes:
                     return requests
-                data = b"".join(self._buffered)
+                data = self._take_buffered(requests)
             self._parse(data, requests)
         except _BrokenStreamError as broken:
             self._is_broken = True
@@ -155,6 +155,19 @@ class RequestParser:
         if requests:
             self._last_verb = requests[-1][0]
         return requests
+
+    def _take_buffered(self, requests: list[Request]) -> bytes:
+        """Return the buffered bytes to parse. A long body that LF follows becomes a request here, with only one copy."""
+        chunks = self._buffered
+        head = self._parse_head(chunks[0]) if self._wanted_bytes > MAX_LINE_BYTES else None
+        if head is not None:
+            last = chunks[-1]
+            end = len(last) - (self.held_bytes - head.body_end)  # of the body, in the last chunk
+            if end >= 0 and last[end : end + 1] == b"\n":
+                body = b"".join([chunks[0][head.body_start :], *chunks[1:-1], last[:end]])
+                requests.append((head.verb, head.rid, head.name, body))
+                return last[end + 1 :]
+        return b"".join(chunks)
 
     def _parse(self, data: bytes, requests: list[Request]) -> None:
         """Parse all complete requests in ``data``, and buffer the rest.

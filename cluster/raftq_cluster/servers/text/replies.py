@@ -11,6 +11,8 @@ import structlog
 
 from raftq.wire.documents import Reply, TopLevelReply
 from raftq.wire.formats import Format, encode
+from raftq.wire.sizes import LARGE_BYTES
+from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core.operations import JSON
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused, Settled
 from raftq_cluster.service.protocol.long_replies import encoded
@@ -59,7 +61,7 @@ def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
     if not outcome.tasks:
         return b"%b error %b\n" % (rid, _NO_TASK)
     row = outcome.tasks[0]
-    body = row.data
+    body = task_data(row)
     if row.encoding == JSON and not body:
         body = _NULL
     return b"%b deqed %b %d %d %b\n" % (rid, queue, row.serial, len(body), body)
@@ -109,6 +111,8 @@ async def chunked_result(
     if isinstance(reply, TopLevelReply):
         reply.index = index
     first, *others = await encoded(reply, fmt, unread)
+    if len(first) > LARGE_BYTES:  # it is not copied again in this iteration of the event loop
+        first, others = b"", [first, *others]
     if not others:
         return [ok(rid, first)]
     size = len(first) + sum(map(len, others))

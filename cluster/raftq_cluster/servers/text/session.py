@@ -9,12 +9,13 @@ A *token session* is the result of accepting a token: the service, restricted to
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
+from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
 from raftq_cluster.servers.admission import AdmissionControl
 from raftq_cluster.servers.text import replies
@@ -23,6 +24,7 @@ from raftq_cluster.servers.text.limits import MAX_CONCURRENT_QUERIES
 from raftq_cluster.servers.text.parser import Request
 from raftq_cluster.servers.text.replies import AckEnding
 from raftq_cluster.service.access.authentication import Authenticator, TokenSession
+from raftq_cluster.service.protocol.large_values import NO_ROOM, claimed_bytes
 from raftq_cluster.service.protocol.long_replies import drain_chunks
 from raftq_cluster.service.quotas.tenants import Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal
@@ -156,11 +158,12 @@ class Session:
             and len(self._running_queries) < MAX_CONCURRENT_QUERIES
         ):
             unread = self._new_unread()
-            task = asyncio.get_running_loop().create_task(
-                _run_query(self._queued_queries.popleft(), unread)
-            )
-            self._running_queries.add(task)
-            task.add_done_callback(partial(self._on_query_done, unread))
+            self._start_query(_run_query(self._queued_queries.popleft(), unread), unread)
+
+    def _start_query(self, run: Coroutine[Any, Any, list[bytes]], unread: Reservation) -> None:
+        task = asyncio.get_running_loop().create_task(run)
+        self._running_queries.add(task)
+        task.add_done_callback(partial(self._on_query_done, unread))
 
     def end_waits(self) -> None:
         """Answer the waiting claims with an empty result, and the long polls with ``unavailable``."""
@@ -210,15 +213,45 @@ class Session:
         self.in_flight -= len(batch.operations)
         self.in_flight_bytes -= size_bytes
         self.has_failed = type(outcomes[-1]) is NotDone
-        self._deliver(batch.render(index, outcomes))
+        if claimed_bytes(outcomes) <= LARGE_BYTES or all(
+            claimed_bytes((it,)) <= LARGE_BYTES for it in outcomes
+        ):
+            self._deliver(batch.render(index, outcomes))
+            return
+        self.in_flight += len(outcomes)  # or the connection could close before the last reply
+        for reply_spec, outcome in zip(batch.reply_specs, outcomes, strict=True):
+            self.in_flight -= 1
+            self._deliver_one(reply_spec, index, outcome)
 
     def _on_wait_done(
         self, waiting: "_WaitingClaim", index: int, outcomes: Sequence[Outcome]
     ) -> None:
         self._waits.discard(waiting)
         self.has_failed = type(outcomes[-1]) is NotDone
-        render, rid, extra = waiting.reply_spec
-        self._deliver([render(rid, extra, index, outcome)] for outcome in outcomes)
+        self._deliver_one(waiting.reply_spec, index, outcomes[0])
+
+    def _deliver_one(self, reply_spec: ReplySpec, index: int, outcome: Outcome) -> None:
+        """Send the reply to one operation. A large one is rendered in a thread, and counts as unread from now on."""
+        render, rid, extra = reply_spec
+        size_bytes = claimed_bytes((outcome,))
+        if size_bytes > LARGE_BYTES and not self._is_abandoned:
+            if self._authenticator.service.quotas.unread.has_capacity(self._service.tenant):
+                unread = self._new_unread()
+                unread.set(size_bytes)
+                self.in_flight += 1
+                self._start_query(self._render_large(reply_spec, index, outcome), unread)
+                return
+            outcome = NO_ROOM
+        self._deliver([render(rid, extra, index, it)] for it in (outcome,))
+
+    async def _render_large(
+        self, reply_spec: ReplySpec, index: int, outcome: Outcome
+    ) -> list[bytes]:
+        render, rid, extra = reply_spec
+        threads = self._authenticator.service.quotas.thread_scheduler
+        return [
+            await threads.run(self._service.tenant, partial(render, rid, extra, index, outcome))
+        ]
 
     def _on_query_done(self, unread: Reservation, task: asyncio.Task[list[bytes]]) -> None:
         self._running_queries.discard(task)

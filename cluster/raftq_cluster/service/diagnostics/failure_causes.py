@@ -23,6 +23,7 @@ from raftq.wire.events import Event, Kind
 from raftq.wire.history import SearchRequest
 from raftq.wire.job_header import HEADER
 from raftq.wire.worker_names import host_of, release_of
+from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches
@@ -109,7 +110,7 @@ async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()
 
 
 def _traits_of_task(row: TaskRow) -> Traits:
-    return list(_traits(row.group, row.data if row.encoding == op.JSON else b""))
+    return list(_traits(row.group, task_data(row) if row.encoding == op.JSON else b""))
 
 
 async def _traits_of_successes(service: ServiceApi, queue: str) -> list[Traits]:

@@ -20,6 +20,7 @@ from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import StuckReason
 from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import work_queue_of
+from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
@@ -124,7 +125,9 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
 async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
     try:
         (row,) = await _read(node, Tasks(task.queue, "", (task.id,), 1, omit_values=False))
-        return json.decode(row.data, type=_JobValue).header.incompatible_since or task.modified
+        return (
+            json.decode(task_data(row), type=_JobValue).header.incompatible_since or task.modified
+        )
     except (MsgspecError, ValueError, RecursionError):  # it is gone, or it is no job
         return task.modified
     except Refusal as refusal:

@@ -139,6 +139,8 @@ class Listing:
             omit_values=values is None,
             **self._filter._asdict(),
         )
+        if isinstance(self._selection, api.JobsRequest):
+            request.max_value_bytes = self._selection.max_value_bytes
         while True:
             try:
                 page = await self._ask("tasks", request, values or "json")

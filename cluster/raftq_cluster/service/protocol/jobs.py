@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_from_json, value_to_json
-from raftq.wire.job_header import HEADER
+from raftq.wire.job_header import HEADER, MAX_REWRITTEN_BYTES
 from raftq.wire.names import dead_letter_queue, done_queue, work_queue_of
 from raftq_cluster.service.refusals import Refusal
 
@@ -56,9 +56,11 @@ def _change_of(completion: wire.JobCompletion, path: str, fmt: Format) -> wire.C
         return replace(change, queue=queue, delay_ms=0, err=completion.error)
     if "result" in header:  # only the state machine knows whether a parent needs it
         change.result = value_from_json(json.encode({"value": header["result"]}), fmt)
-    value = value_from_json(json.encode({**arguments, HEADER: header}), fmt)
-    queue = done_queue(completion.queue)
-    return replace(change, queue=queue, delay_ms=completion.keep_ms, value=value, err="")
+    if arguments and len(completion.value) + len(header.get("result", b"")) > MAX_REWRITTEN_BYTES:
+        change.job_header = value_from_json(json.encode(header), fmt)
+    else:
+        change.value = value_from_json(json.encode({**arguments, HEADER: header}), fmt)
+    return replace(change, queue=done_queue(completion.queue), delay_ms=completion.keep_ms, err="")
 
 
 def job_document(task: wire.Task, fmt: Format) -> wire.Job:

@@ -40,7 +40,12 @@ from raftq_cluster.service.names import (
     check_task_key,
 )
 from raftq_cluster.service.protocol.jobs import completions_as_changes
-from raftq_cluster.service.protocol.task_logs import log_parts_of, result_of, status_of
+from raftq_cluster.service.protocol.task_logs import (
+    job_header_of,
+    log_parts_of,
+    result_of,
+    status_of,
+)
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 _FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
@@ -161,21 +166,21 @@ def _draft_of(
         _change_of(change, f"changes[{position}]", limits, fmt)
         for position, change in enumerate(document.changes)
     ]
-    deletes = _deletes_of(document.deletes, fmt) if document.deletes else []
+    deletes = _deletes_of(document.deletes, limits, fmt) if document.deletes else []
     depends = []
     if document.depends:
         depends = [op.Depend(*target) for target in _targets(document.depends, "depends")]
     return op.Modify(op.MODIFY, (), document.claimant, inserts, changes, deletes, depends)
 
 
-def _deletes_of(documents: Sequence[wire.Delete], fmt: Format) -> list[op.Delete]:
+def _deletes_of(documents: Sequence[wire.Delete], limits: Limits, fmt: Format) -> list[op.Delete]:
     check_ids([document.id for document in documents], "deletes")
     deletes = []
     for document in documents:
         options: op.DeleteOptions | tuple[()] = ()
         if document.result is not UNSET or document.seen is not UNSET or document.force:
             options = op.DeleteOptions(
-                result=result_of(document.result, fmt),
+                result=result_of(document.result, limits, fmt),
                 seen=none_if_unset(document.seen),
                 force=document.force,
             )
@@ -392,6 +397,10 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
     check_id(document.id, f"{path}.id")
     arrival, ms = _arrival_of(document.at, document.delay_ms, document.lease_ms, path)
     value, encoding = value_of(document.value, document.value_b64, path, limits, fmt)
+    if not isinstance(document.job_header, UnsetType):
+        if value is not None:
+            raise Refusal("invalid", "job_header and a value exclude each other", field=path)
+        value, encoding = job_header_of(document.job_header, path, limits, fmt), op.JOB_HEADER
     err = none_if_unset(document.err)
     check_err(err or "", limits, path)
     if document.reason_code and not (err or document.cancel):
@@ -400,7 +409,7 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         after=tuple(document.after),
         cancel=document.cancel or "",
         reset_claims=document.reset_claims,
-        result=result_of(document.result, fmt),
+        result=result_of(document.result, limits, fmt),
         seen=none_if_unset(document.seen),
         suspend=document.suspend,
         status=status_of(document.status, path, fmt),

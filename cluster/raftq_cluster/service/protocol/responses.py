@@ -1,5 +1,6 @@
 """Turn the outcomes and table rows of the state machine into response documents."""
 
+import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, cast
 
@@ -11,10 +12,12 @@ from raftq.wire.formats import Format, value_from_json
 from raftq.wire.names import role_of, work_queue_of
 from raftq.wire.queue_settings import ConfigureReply, Settings
 from raftq.wire.queues import Queue
+from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
+from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, headers_of, job_header_of
 from raftq_cluster.core.log_records import LogRecord, records_of
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import (
@@ -35,10 +38,12 @@ from raftq_cluster.core.outcomes import (
     SetRow,
     TaskRow,
 )
+from raftq_cluster.core.stored_value import Stored, start_of
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.long_replies import convert_values
 from raftq_cluster.service.refusals import refusal_of
 
@@ -81,8 +86,18 @@ def task_document(
         task.state = state_of(row, now_ms)
         task.function = work_queue_of(row.queue, row.origin) if row.kind else UNSET
     if with_value:
-        _embed_value(task, row.data, row.encoding, fmt)
+        _embed_value(task, task_data(row), row.encoding, fmt)
     return task
+
+
+def add_preview(task: wire.Task, row: TaskRow, max_bytes: int) -> None:
+    """Add the size and the beginning of a value that a read leaves out, and the headers up to ``max_bytes``."""
+    value, headers = row.value, headers_of(row.optional)
+    if 0 < len(headers) <= max_bytes:
+        task.headers = decode_headers(headers)
+    start = value.start if isinstance(value, Stored) else start_of(value)
+    task.value_size = len(value) + len(job_header_of(row.optional))
+    task.value_start = start.decode(errors="ignore") if start and row.encoding != BYTES else UNSET
 
 
 async def logs_document(client: ServiceApi, logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
@@ -97,6 +112,8 @@ async def logs_document(client: ServiceApi, logs: LogsRead, fmt: Format) -> task
 
     async def page_document(page: LogPage) -> task_logs.LogPage:
         records = await convert_values(client, fmt, records_of(page), record_document)
+        if sum([len(chunk.value) for chunk in page.chunks]) > LARGE_BYTES:
+            await asyncio.sleep(0)  # encoding the reply copies them again
         return task_logs.LogPage(
             start=page.start, end=page.end, position=page.position, records=records
         )
@@ -270,7 +287,7 @@ def verification_document(verification: Verification, shard: str) -> VerifyReply
     return VerifyReply(entry=verification.entry, members=members, shard=shard or UNSET)
 
 
-def cluster_document(status: Status) -> membership.ClusterReply:
+def cluster_document(status: Status, limits: Limits) -> membership.ClusterReply:
     """Return the document for the cluster. It omits workers, because not every token may see their queue names."""
     return membership.ClusterReply(
         cluster_id=status.cluster_id,
@@ -288,4 +305,6 @@ def cluster_document(status: Status) -> membership.ClusterReply:
         warnings=list(status.warnings),
         notes=list(status.notes),
         is_crowded=status.is_crowded,
+        max_value_bytes=limits.max_value_bytes,
+        max_body_bytes=limits.max_body_bytes,
     )

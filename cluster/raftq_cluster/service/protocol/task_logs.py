@@ -17,6 +17,9 @@ from raftq_cluster.service.names import check_id, check_queue, check_task_key
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 MAX_CHUNKS: Final = 2_000  # in one modification; each takes the state machine some microseconds
+# Beyond ``max_value_bytes``: what a journal entry has beside its largest result.
+ENTRY_MARGIN_BYTES: Final = 2**20
+RESULT_MARGIN_BYTES: Final = 64 * 2**10  # the same for the fields around a job's result
 _MAX_RESULT_NESTING: Final = MAX_PAYLOAD_NESTING + 3  # a payload is at most a field of its error
 
 
@@ -31,7 +34,8 @@ def log_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> o
         path = f"appends[{position}]"
         check_id(append.id, f"{path}.id")
         value = _json_of(append.value, fmt, f"{path}.value")
-        _check_size(value, "max_value_bytes", limits.max_value_bytes, f"{path}.value")
+        if len(value) > limits.max_value_bytes + ENTRY_MARGIN_BYTES:
+            _check_size(value, "max_value_bytes", limits.max_value_bytes, f"{path}.value")
         names = None if isinstance(append.only_signals, UnsetType) else tuple(append.only_signals)
         appends.append(op.Append(append.id, append.claims, append.position, value, names))
     for position, trim in enumerate(document.trims):
@@ -78,8 +82,13 @@ def _post_of(document: wire.Post, path: str, fmt: Format) -> op.Post:
 
 
 def check_payload(text: bytes, field: str) -> None:
-    """Refuse JSON that is too large or too deep for a workflow. Raises as :func:`log_parts_of`."""
+    """Refuse a signal or a stream's chunk that is too large or too deep. Raises as :func:`log_parts_of`."""
     _check_size(text, "max_payload_bytes", MAX_PAYLOAD_BYTES, field)
+    check_payload_nesting(text, field)
+
+
+def check_payload_nesting(text: bytes, field: str) -> None:
+    """Refuse JSON that is too deep for a journal. Raises as :func:`log_parts_of`."""
     try:
         check_nesting(text, MAX_PAYLOAD_NESTING)
     except MalformedError as error:
@@ -95,7 +104,15 @@ def status_of(status: Raw | UnsetType, path: str, fmt: Format) -> bytes | None:
     return text
 
 
-def result_of(result: Raw | UnsetType, fmt: Format) -> bytes:
+def job_header_of(header: Raw, path: str, limits: Limits, fmt: Format) -> bytes:
+    """Return the ``job_header`` of the change at ``path`` as JSON. Raises as :func:`log_parts_of`."""
+    text = _json_of(header, fmt, f"{path}.job_header")
+    if len(text) > limits.max_value_bytes + RESULT_MARGIN_BYTES:
+        _check_size(text, "max_value_bytes", limits.max_value_bytes, f"{path}.job_header")
+    return text
+
+
+def result_of(result: Raw | UnsetType, limits: Limits, fmt: Format) -> bytes:
     """Return the result of a change or delete as JSON, or b"" if it has none.
 
     A result is never a reason to refuse the request, whose work has been done. Instead it becomes ``{"omitted": WHY}``.
@@ -107,8 +124,8 @@ def result_of(result: Raw | UnsetType, fmt: Format) -> bytes:
         check_nesting(text, _MAX_RESULT_NESTING)
     except MalformedError as error:
         return json.encode({"omitted": str(error)})
-    if len(text) > wire.MAX_RESULT_BYTES:
-        why = f"the result has {len(text)} bytes, and the limit is {wire.MAX_RESULT_BYTES}"
+    if len(text) > limits.max_value_bytes + RESULT_MARGIN_BYTES:
+        why = f"the result has {len(text)} bytes, and the limit max_value_bytes is {limits.max_value_bytes}"
         return json.encode({"omitted": why})
     return text if text.startswith(b"{") else b'{"omitted":"the result is not an object"}'
 

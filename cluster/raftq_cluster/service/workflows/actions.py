@@ -37,7 +37,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute
-from raftq_cluster.service.protocol.task_logs import check_payload
+from raftq_cluster.service.protocol.task_logs import check_payload_nesting
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows import listing
 from raftq_cluster.service.workflows.rules import (
@@ -243,7 +243,7 @@ def _insert_of(start: api.WorkflowStart, workflow: str, key: str) -> wire.Insert
     if not (isinstance(header, dict) and header.keys() <= _START_HEADER):
         raise Refusal("invalid", "# is not the name of an argument", field="arguments")
     value = _json(start.arguments, "arguments")
-    check_payload(bytes(value), "arguments")
+    check_payload_nesting(bytes(value), "arguments")
     return wire.Insert(
         queue=workflow,
         value=value,

@@ -9,7 +9,7 @@ CREATE TABLE raftq.schema_version (  -- one row for each migration that was appl
 CREATE TABLE raftq.store (
     cluster_id text PRIMARY KEY,
     -- The nodes publish their limits here, so that "insert" can raise an error before the caller commits.
-    max_value_bytes bigint NOT NULL DEFAULT 1048576,
+    max_value_bytes bigint NOT NULL DEFAULT 16777216,
     is_full boolean NOT NULL DEFAULT false,
     full_prefixes text[] NOT NULL DEFAULT '{}'
 );

@@ -35,8 +35,9 @@ MAX_ENTRY_OPERATIONS: Final = 256
 # The most bytes in one entry. This delays a sync by only a millisecond or two, and fits into one message to a peer. A
 # single larger operation gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 1 << 20
-# The largest operation: four times the largest request body of the default limits.
-MAX_OPERATION_BYTES: Final = 16 << 20
+# The largest operation: a little more than the largest request body. Only another shard gets such an operation in one
+# piece; the log gets its parts (``backends/uploads``).
+MAX_OPERATION_BYTES: Final = 70 << 20
 # The most bytes of a node's own proposals, waiting and sent together; also the limit of the leader's queue. This is a
 # last resort, because callers have their own limits.
 MAX_PENDING_BYTES: Final = 256 << 20

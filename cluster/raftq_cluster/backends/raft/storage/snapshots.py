@@ -28,7 +28,7 @@ from raftq_cluster.backends.raft.storage.files import File, Files, publish
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 
 VERSION: Final = 1
-MAX_CHUNK_BYTES: Final = 64 << 20
+MAX_CHUNK_BYTES: Final = 72 << 20
 """Size limit of a chunk. It is large enough for a whole batch of records with the largest values."""
 MAX_CONFIG_BYTES: Final = 1 << 20
 """Size limit of the config in a snapshot's header."""

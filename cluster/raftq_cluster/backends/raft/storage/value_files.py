@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.files import File, Files
 from raftq_cluster.backends.values.references import is_value_of
-from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.stored_value import Stored, start_of
 
 # A file ends with the value that reaches this size. Small files are freed sooner, and take less memory to write.
 MAX_FILE_BYTES: Final = 4 << 20
@@ -52,7 +52,7 @@ class ValueBatch:
         offset = self.size + len(head)
         self.parts += (head, value)
         self.size = offset + len(value)
-        return Stored.at(self.number, offset, crc32(value), len(value))
+        return Stored.at(self.number, offset, crc32(value), len(value), start_of(value))
 
 
 class ValueRecord(NamedTuple):

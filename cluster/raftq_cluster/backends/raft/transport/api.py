@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple, Protocol
 
 # Size limit of a frame. It fits a log entry with one operation of the largest size, plus the message around it.
-MAX_FRAME_BYTES: Final = 24 << 20
+MAX_FRAME_BYTES: Final = 72 << 20
 SLOW_FRAME_S: Final = 0.1  # one heartbeat interval; see ``PeerCallbacks.on_slow_frame``
 
 

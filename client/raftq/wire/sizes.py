@@ -1,0 +1,18 @@
+"""The size limits of values and requests that nodes and clients share. A node reports its own in ``ClusterReply``."""
+
+from typing import Final
+
+DEFAULT_VALUE_BYTES: Final = 16 * 2**20  # the default of the setting ``max_value_bytes``
+MAX_VALUE_BYTES: Final = 32 * 2**20  # its maximum
+ANY_VALUE_BYTES: Final = 2**31  # as ``max_value_bytes`` of a read: no value is left out
+# The CLI's lists show only the size and the beginning of a larger value.
+LISTED_BYTES: Final = 256 * 2**10
+# What a request can have besides the values of its tasks and docs. No node needs to be asked about a smaller one.
+MAX_ENVELOPE_BYTES: Final = 4 * 2**20
+# A larger request, reply or operation takes a path on which it does not hold up the small ones.
+LARGE_BYTES: Final = 2**20
+
+
+def body_limit(max_value_bytes: int) -> int:
+    """Return the default of ``max_body_bytes``. The commit of a child has its result twice: for itself and its parent."""
+    return 2 * max_value_bytes + MAX_ENVELOPE_BYTES

@@ -1,0 +1,173 @@
+"""Submit large operations in parts; ``core/handlers/uploads`` describes these.
+
+A node has one upload in progress, with one part in flight. So the entries of other clients pass between the parts, and
+no entry is large. Tenants take turns. Operations of later calls of ``submit`` can overtake a large one, and a caller
+that needs their order must wait for its outcome.
+
+Until its last entry is submitted, an operation is certainly not applied. So a part that fails, or whose outcome is
+unknown, makes it ``unavailable``.
+"""
+
+import secrets
+from collections import deque
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from raftq.wire.sizes import LARGE_BYTES
+from raftq_cluster.backends.api import UNAVAILABLE, Sink
+from raftq_cluster.backends.sinks import Submit, call_sink
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.handlers.uploads import split
+from raftq_cluster.core.outcomes import Done, NotDone, Outcome, Refused
+from raftq_cluster.core.positions import (
+    CHANGE_OPTIONS,
+    CHANGE_VALUE,
+    DELETE_OPTIONS,
+    INSERT_OPTIONAL,
+    KIND,
+)
+
+PART_BYTES: Final = 512 * 2**10
+# Of the operations that wait for their turn. Requests are bounded before they get here, but not once their clients
+# have disconnected. A tenant's operation is refused if its own would exceed half of what the others leave.
+MAX_WAITING_BYTES: Final = 512 * 2**20
+
+_ID_BYTES: Final = 12
+_WITH_RECORDS: Final = frozenset({op.IMPORT, op.MOVE_PREFIX})
+_INSERT_VALUE: Final = op.Insert._fields.index("value")
+_BUSY: Final = Refused(
+    "too_busy",
+    f"too many large requests wait at this node: the limit max_waiting_bytes is {MAX_WAITING_BYTES}",
+    limit_name="max_waiting_bytes",
+    limit=MAX_WAITING_BYTES,
+)
+
+
+def payload_bytes(operation: Any) -> int:
+    """Return the size of an operation's byte strings. The most frequent kinds take a shortcut."""
+    kind = operation[KIND]
+    if kind != op.MODIFY:
+        return _bytes_in(operation) if kind in _WITH_RECORDS else 0
+    _, _, _, inserts, changes, deletes, _, more = operation
+    size_bytes = _bytes_in(more) if more else 0
+    for insert in inserts:
+        size_bytes += len(insert[_INSERT_VALUE])
+        if insert[INSERT_OPTIONAL]:
+            size_bytes += len(headers_of(insert[INSERT_OPTIONAL]))
+    for change in changes:
+        size_bytes += len(change[CHANGE_VALUE] or b"") + _bytes_in(change[CHANGE_OPTIONS])
+    for delete in deletes:
+        if delete[DELETE_OPTIONS]:
+            size_bytes += _bytes_in(delete[DELETE_OPTIONS])
+    return size_bytes
+
+
+def _bytes_in(items: Any) -> int:
+    size_bytes = 0
+    for item in items:
+        if isinstance(item, bytes):
+            size_bytes += len(item)
+        elif item and isinstance(item, (tuple, list)):
+            size_bytes += _bytes_in(item)
+    return size_bytes
+
+
+class _Upload:
+    """A large operation that waits for its turn, or is being sent."""
+
+    def __init__(self, operation: Any, sink: Sink) -> None:
+        self.operation = operation
+        self.sink = sink
+        self.size_bytes = payload_bytes(operation)
+        self.tenant = op.header_of(operation).token if operation[KIND] == op.MODIFY else ""
+
+
+class Uploader:
+    """Passes operations on to ``submit``, those above ``LARGE_BYTES`` in parts."""
+
+    def __init__(self, submit: Submit) -> None:
+        self._submit = submit
+        self._waiting: dict[str, deque[_Upload]] = {}  # by tenant, in round-robin order
+        self._is_sending = False
+        self._is_starting = False
+        self._index = 0  # the latest log index that an upload has seen
+
+    def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:
+        """Like ``Backend.submit``. The operations of one call keep their order."""
+        for operation in operations:
+            if payload_bytes(operation) > LARGE_BYTES:
+                self._submit_in_turn(deque(operations), [], sink, self._index, ())
+                return
+        self._submit(operations, sink)
+
+    def _submit_in_turn(
+        self,
+        left: deque[op.Operation],
+        done: list[Outcome],
+        sink: Sink,
+        index: int,
+        outcomes: Sequence[Outcome],
+    ) -> None:
+        """Note the outcomes so far. Then submit the next large operation, or the small ones up to it."""
+        done += outcomes
+        proceed = partial(self._submit_in_turn, left, done, sink)
+        small: list[op.Operation] = []
+        while left and payload_bytes(left[0]) <= LARGE_BYTES:
+            small.append(left.popleft())
+        if small:
+            self._submit(small, proceed)
+        elif left:
+            self._enqueue(_Upload(left.popleft(), proceed))
+        else:
+            sink(index, done)
+
+    def _enqueue(self, upload: _Upload) -> None:
+        sizes = {name: sum([it.size_bytes for it in own]) for name, own in self._waiting.items()}
+        own_bytes = sizes.pop(upload.tenant, 0) + upload.size_bytes
+        if 2 * own_bytes > MAX_WAITING_BYTES - sum(sizes.values()):
+            upload.sink(self._index, [_BUSY])
+            return
+        self._waiting.setdefault(upload.tenant, deque()).append(upload)
+        self._start_waiting()
+
+    def _start_waiting(self) -> None:
+        """Start the next upload. A loop, not a recursion, because a backend can call a sink at once."""
+        if self._is_starting:
+            return
+        self._is_starting = True
+        try:
+            while self._waiting and not self._is_sending:
+                tenant = next(iter(self._waiting))
+                own = self._waiting.pop(tenant)
+                upload = own.popleft()
+                if own:
+                    self._waiting[tenant] = own
+                self._is_sending = True
+                parts, last = split(upload.operation, secrets.token_hex(_ID_BYTES), PART_BYTES)
+                self._send_next(parts, last, upload.sink, self._index, [Done()])
+        finally:
+            self._is_starting = False
+
+    def _send_next(
+        self,
+        parts: Iterator[op.UploadPart],
+        last: op.Uploaded,
+        sink: Sink,
+        index: int,
+        outcomes: Sequence[Outcome],
+    ) -> None:
+        """Continue an upload after the outcome of its previous part."""
+        outcome = outcomes[0]
+        if isinstance(outcome, (NotDone, Refused)):
+            self._end(sink, index, [NotDone(UNAVAILABLE, outcome.detail)])
+        elif (part := next(parts, None)) is None:
+            self._submit([last], partial(self._end, sink))
+        else:
+            self._submit([part], partial(self._send_next, parts, last, sink))
+
+    def _end(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
+        self._index, self._is_sending = index, False
+        call_sink(sink, index, outcomes)
+        self._start_waiting()

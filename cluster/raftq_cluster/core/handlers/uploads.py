@@ -1,0 +1,81 @@
+"""Carry a large operation through the log in bounded parts, because one large entry would delay heartbeats.
+
+``split`` takes all byte strings out of the operation. Their concatenation is the *upload*, which ``UploadPart`` adds to
+the state piece by piece. Then ``Uploaded`` carries the rest of the operation, and ``assemble`` makes it whole again.
+So the operation is checked and applied in one entry, by its own handler, and no other rule knows about parts.
+
+``Uploaded`` consumes its upload whatever the outcome is. If it never comes, the upload expires (``tables/uploads``).
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Done, Outcome, Refused
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.uploads import UPLOAD_MS
+
+_LOST: Final = Refused("unavailable", "parts of a large request were lost on their way: retry")
+
+
+def split(operation: Any, id_: str, part_bytes: int) -> tuple[Iterator[op.UploadPart], op.Uploaded]:
+    """Return the parts of an operation, which are built on demand, and what must follow them in the log."""
+    strings: list[bytes] = []
+
+    def take_out(string: bytes) -> bytes:
+        strings.append(string)
+        return b""
+
+    rest = _map_bytes(operation, take_out)
+    sizes = [len(string) for string in strings]
+    return _parts(strings, id_, part_bytes), op.Uploaded(op.UPLOADED, id_, sizes, rest)
+
+
+def _parts(strings: Sequence[bytes], id_: str, part_bytes: int) -> Iterator[op.UploadPart]:
+    reader = _Reader(strings)
+    for offset in range(0, sum([len(string) for string in strings]), part_bytes):
+        yield op.UploadPart(op.UPLOAD_PART, id_, offset, reader.read(part_bytes))
+
+
+def add_part(state: State, operation: op.UploadPart) -> Outcome:
+    """Add a part to its upload."""
+    _, id_, offset, data = operation
+    return Done() if state.uploads.add(id_, state.now_ms + UPLOAD_MS, offset, data) else _LOST
+
+
+def assemble(state: State, operation: op.Uploaded) -> Any:
+    """Remove an upload, and return its operation as it was before ``split``; or ``Refused`` if parts are missing."""
+    _, id_, sizes, rest = operation
+    upload = state.uploads.take(id_)
+    if upload.size_bytes != sum(sizes):
+        return _LOST
+    reader, remaining = _Reader(upload.parts), iter(sizes)
+    return _map_bytes(rest, lambda _empty: reader.read(next(remaining, 0)))
+
+
+def _map_bytes(item: Any, replace: Callable[[bytes], bytes]) -> Any:
+    """Return nested sequences as plain tuples, with each byte string replaced, depth first."""
+    if isinstance(item, bytes):
+        return replace(item)
+    if isinstance(item, (tuple, list)):
+        return tuple([_map_bytes(field, replace) for field in item])
+    return item
+
+
+class _Reader:
+    """Reads the concatenation of byte strings, and copies each byte once."""
+
+    def __init__(self, strings: Sequence[bytes]) -> None:
+        self._views = deque([memoryview(string) for string in strings])
+
+    def read(self, size_bytes: int) -> bytes:
+        """Return the next bytes; fewer at the end."""
+        pieces = []
+        while size_bytes and self._views:
+            view = self._views.popleft()
+            if len(view) > size_bytes:
+                self._views.appendleft(view[size_bytes:])
+            pieces.append(view[:size_bytes])
+            size_bytes -= len(pieces[-1])
+        return b"".join(pieces)

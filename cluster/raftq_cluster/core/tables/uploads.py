@@ -1,0 +1,56 @@
+"""The parts of large operations that are not applied yet; ``handlers/uploads`` says how they are used."""
+
+from typing import Final, NamedTuple
+
+# How long an upload waits for its next part or its operation. A node gives up on a log entry much sooner.
+UPLOAD_MS: Final = 60_000
+# Of all uploads. A node has one in progress, so only abandoned ones can reach this. Beyond it, the oldest are dropped.
+MAX_UPLOAD_BYTES: Final = 256 * 2**20
+
+
+class Upload(NamedTuple):
+    """The parts so far. Immutable, so a snapshot copies only references."""
+
+    expires_at: int = 0
+    size_bytes: int = 0
+    parts: tuple[bytes, ...] = ()
+
+
+class UploadTable:
+    """Uploads by id, in the order of their last parts, and so of their expiry."""
+
+    __slots__ = ("by_id", "size_bytes")
+
+    def __init__(self) -> None:
+        self.by_id: dict[str, Upload] = {}
+        self.size_bytes = 0
+
+    def add(self, id_: str, expires_at: int, offset: int, data: bytes) -> bool:
+        """Add a part. If the upload does not end at ``offset``, drop it instead, and return False."""
+        upload = self.take(id_)
+        if upload.size_bytes != offset:
+            return False
+        self.by_id[id_] = Upload(expires_at, offset + len(data), (*upload.parts, data))
+        self.size_bytes += offset + len(data)
+        return True
+
+    def take(self, id_: str) -> Upload:
+        """Remove and return an upload. An unknown one is empty."""
+        upload = self.by_id.pop(id_, Upload())
+        self.size_bytes -= upload.size_bytes
+        return upload
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return whether the oldest upload must be dropped."""
+        for upload in self.by_id.values():
+            return upload.expires_at <= now_ms or self.size_bytes > MAX_UPLOAD_BYTES
+        return False
+
+    def expire(self, now_ms: int) -> None:
+        """Drop the uploads that are due."""
+        while self.is_due(now_ms):
+            self.take(next(iter(self.by_id)))
+
+    def clear(self) -> None:
+        """Drop all uploads. The clients of those in progress are told to retry."""
+        self.by_id, self.size_bytes = {}, 0

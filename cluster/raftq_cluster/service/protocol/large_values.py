@@ -1,0 +1,135 @@
+"""Decode, build and render documents with large values in a thread, so that they do not block the event loop.
+
+One copy of 16 MB takes about 20 ms, and a request needs several. The loop can run between any two of them.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from msgspec import Raw, Struct, defstruct
+from msgspec.structs import astuple
+
+from raftq.wire.documents import ModifyRequest
+from raftq.wire.formats import Format, MalformedError, decode
+from raftq.wire.sizes import LARGE_BYTES
+from raftq_cluster.backends.api import UNKNOWN
+from raftq_cluster.core.field_types import content_bytes
+from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.ids import id_source
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas.tenants import Reservation
+from raftq_cluster.service.refusals import over_limit, refusal_of, refusal_of_document
+
+T = TypeVar("T")
+
+# The fields of requests that have values, and the lists of parts with such fields.
+_VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
+_PART_LISTS: Final = (
+    "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
+)  # fmt: skip
+_COUNTED_PARTS: Final = 1_000  # of each list
+
+NO_ROOM: Final = NotDone(
+    UNKNOWN,
+    "too many responses have not been read yet (max_sending_bytes): retry the claim with its idempotency key",
+)
+"""Replaces a large claim of a tenant whose quota is used up, because a reply that waits would hold its values in memory."""
+
+
+class _Builder(NamedTuple):
+    """A ``requests.Builder`` for one thread. The service's source of ids is not thread-safe."""
+
+    limits: Limits
+    new_id: Callable[[], str]
+
+
+async def decode_large(service: ServiceApi, body: bytes, type_: type[T], fmt: Format) -> T:
+    """Decode a large request.
+
+    Raises:
+        Refusal: ``bad_request``, ``invalid``; ``too_large``: too much of it is not values.
+    """
+    run = partial(_decode, body, type_, fmt, service.limits.max_envelope_bytes)
+    return await service.quotas.thread_scheduler.run(service.tenant, run)
+
+
+def _decode(body: bytes, type_: type[T], fmt: Format, max_envelope_bytes: int) -> T:
+    """Measure the values first, because millions of small items would take seconds and gigabytes to decode."""
+    try:
+        if len(body) > max_envelope_bytes:
+            size_bytes = len(body) - _value_bytes(decode(body, _outline_type(), fmt))
+            if size_bytes > max_envelope_bytes:
+                what = f"the request has {size_bytes} bytes besides its values"
+                raise over_limit("too_large", what, "max_envelope_bytes", max_envelope_bytes)
+        return decode(body, type_, fmt)
+    except MalformedError as error:
+        raise refusal_of_document(error) from None
+
+
+@cache
+def _outline_type() -> Any:
+    """Return a type that decodes only where the values of any request are, and skips the rest without using memory."""
+    part: Any = defstruct("Part", [(name, Raw, Raw()) for name in _VALUE_FIELDS])
+    # Unlike a list, an array with fixed fields skips further items.
+    items: list[Any] = [(f"item{number}", part, None) for number in range(_COUNTED_PARTS)]
+    parts = defstruct("Parts", items, array_like=True)
+    fields: list[Any] = [("arguments", Raw, Raw()), *[(name, parts, None) for name in _PART_LISTS]]
+    inner = defstruct("Inner", fields)
+    return defstruct("Request", [*fields, ("modify", inner, None), ("start", inner, None)])
+
+
+def _value_bytes(outline: Struct | Raw | None) -> int:
+    if isinstance(outline, Struct):
+        return sum([_value_bytes(field) for field in astuple(outline) if field is not None])
+    return len(outline or b"")
+
+
+def has_large_values(document: ModifyRequest) -> bool:
+    """Return whether the inserts and changes of a modification are large together."""
+    parts: list[Any] = [*document.inserts, *document.changes]
+    return sum([len(part.value or b"") for part in parts]) > LARGE_BYTES
+
+
+async def build(
+    service: ServiceApi,
+    function: Callable[[Any, Any, Format], T],
+    document: object,
+    fmt: Format,
+    *,
+    is_large: bool,
+) -> T:
+    """Call a verb's function ``build``."""
+    if not is_large:
+        return function(service, document, fmt)
+    run = partial(function, _Builder(service.limits, id_source()), document, fmt)
+    return await service.quotas.thread_scheduler.run(service.tenant, run)
+
+
+def claimed_bytes(outcomes: Sequence[Outcome]) -> int:
+    """Return the size of the values in the claims among some outcomes."""
+    size_bytes = 0
+    for outcome in outcomes:
+        if isinstance(outcome, Claimed):
+            for row in outcome.tasks:
+                size_bytes += len(row.value) + (content_bytes(row.optional) if row.optional else 0)
+    return size_bytes
+
+
+async def render(service: ServiceApi, outcomes: Sequence[Outcome], function: Callable[[], T]) -> T:
+    """Call a function that renders outcomes. Large claims count as unread responses meanwhile.
+
+    Raises:
+        Refusal: as the function; ``outcome_unknown``, see ``NO_ROOM``.
+    """
+    if (size_bytes := claimed_bytes(outcomes)) <= LARGE_BYTES:
+        return function()
+    if not service.quotas.unread.has_capacity(service.tenant):
+        raise refusal_of(NO_ROOM)
+    unread = Reservation(service.quotas.unread, service.tenant)
+    unread.set(size_bytes)
+    try:
+        return await service.quotas.thread_scheduler.run(service.tenant, function)
+    finally:
+        unread.release()

@@ -1,0 +1,64 @@
+"""A node sends a large operation in bounded parts, between which other operations pass."""
+
+from collections import deque
+
+import pytest
+from tests.support.state_machine.task_table import TaskTable, header, modify
+
+from raftq_cluster.backends import uploads
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import NotDone
+
+
+class Node:
+    """An uploader over a state machine, whose entries the test applies one by one."""
+
+    def __init__(self):
+        self.table, self.pending, self.outcomes = TaskTable(), deque(), {}
+        self.uploader = uploads.Uploader(lambda *call: self.pending.append(call))
+
+    def submit(self, *ids, size=30, token=""):
+        inserts = [op.Insert("/q", id_, value=b"1" * (size if id_.isupper() else 1)) for id_ in ids]
+        operations = [modify(inserts=[it])._replace(header=header(f" {token}")) for it in inserts]
+        self.uploader.submit(
+            operations, lambda _, them: self.outcomes.update(zip(ids, them, strict=True))
+        )
+
+    def run(self):
+        while self.pending:
+            operations, sink = self.pending.popleft()
+            assert all(len(it.data) <= 4 for it in operations if it[0] == op.UPLOAD_PART)
+            sink(1, self.table.entry(*operations))
+        return "".join(self.table.machine.tasks)
+
+
+@pytest.fixture
+def node(monkeypatch):
+    monkeypatch.setattr(uploads, "LARGE_BYTES", 10)
+    monkeypatch.setattr(uploads, "PART_BYTES", 4)
+    return Node()
+
+
+def test_submit_keeps_the_order_of_one_call_and_lets_others_pass(node):
+    node.submit("a", "B", "c")
+    node.submit("d")
+    assert node.run() == "adBc"
+    assert [it.inserted[0].id for it in node.outcomes.values()] == [*"daBc"]
+
+
+def test_submit_gives_each_tenant_turns_and_share(node, monkeypatch):
+    monkeypatch.setattr(uploads, "MAX_WAITING_BYTES", 200)
+    for id_ in "ABCDE":
+        node.submit(id_, token="greedy")
+    node.submit("X", token="other")
+    assert node.run() == "ABXCD"
+    assert node.outcomes["E"].code == "too_busy"
+
+
+def test_submit_reports_a_part_of_unknown_outcome_as_not_applied(node):
+    node.submit("A")
+    node.submit("B")
+    _, sink = node.pending.popleft()
+    sink(1, [NotDone("outcome_unknown", "the leader has changed")])
+    assert node.run() == "B"
+    assert node.outcomes["A"].code == "unavailable"

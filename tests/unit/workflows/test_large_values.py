@@ -1,0 +1,137 @@
+"""Jobs and workflows with large arguments and results, and with ones that are too large."""
+
+import pytest
+
+import raftq
+from raftq.wire.formats import encode
+from raftq_cluster.service.limits import Limits
+
+LIMIT = 600_000
+LARGE, TOO_LARGE = "x" * 500_000, "x" * LIMIT
+
+
+@pytest.fixture
+def traffic(jobs, monkeypatch):
+    """The verbs whose requests (``>``) and replies (``<``) are large, at a node with a low limit."""
+    node, seen = jobs.queue._node, []
+    monkeypatch.setattr(node._service, "limits", Limits(max_value_bytes=LIMIT))
+    call = node.call
+
+    async def recorded(verb, document):
+        seen.extend([f">{verb}"] * (len(encode(document, "json")) // len(LARGE)))
+        index, reply = await call(verb, document)
+        seen.extend([f"<{verb}"] * (len(encode(reply, "json")) // len(LARGE)))
+        return index, reply
+
+    monkeypatch.setattr(node, "call", recorded)
+    return seen
+
+
+def test_job_writes_its_arguments_once_despite_progress_retry_and_completion(app, jobs, traffic):
+    @app.job(keep="1d")
+    def measure(text: str) -> int:
+        raftq.current_job().progress = {"done": 1}
+        if len(traffic) < 3:
+            raise OSError("once")
+        return len(text)
+
+    handle = measure.enqueue(LARGE)
+    jobs.advance("1h")
+    assert [it for it in traffic if it[0] == ">"] == [">modify"]
+    assert handle.result(0) == len(LARGE)
+
+
+def test_limit_applies_to_arguments_and_result_separately(app, jobs, traffic):
+    @app.job(keep="1d")
+    def echo(text: str) -> str:
+        return text
+
+    with pytest.raises(raftq.TooLarge, match=f"max_value_bytes is {LIMIT}"):
+        echo.enqueue(TOO_LARGE)
+    handle = echo.enqueue(LARGE)
+    jobs.advance()
+    assert handle.result(0) == LARGE
+
+
+def test_then_takes_a_job_with_an_argument_of_megabytes(app, jobs, log):
+    @app.job
+    def second(text: str) -> None:
+        log.append(len(text))
+
+    @app.job
+    def first() -> None:
+        raftq.current_job().then(second, "x" * 5_000_000)
+
+    first.enqueue()
+    jobs.advance()
+    assert log == [5_000_000]
+
+
+def test_cached_workflow_writes_a_result_once_and_never_reads_it(app, jobs, traffic):
+    @app.workflow
+    def report(flow) -> int:
+        text = flow.step(lambda: LARGE)
+        for _ in range(3):
+            flow.sleep("10s")
+        return len(text)
+
+    handle = report.enqueue()
+    jobs.advance("1m")
+    assert handle.result(0) == len(LARGE)
+    assert traffic == [">modify"]
+
+
+def test_map_takes_results_that_are_large_only_together(app, jobs, traffic):
+    @app.job
+    def part(_number: int) -> str:
+        return "x" * 200_000
+
+    @app.workflow
+    def report(flow) -> int:
+        return sum(map(len, flow.map(part, range(30))))
+
+    handle = report.enqueue()
+    jobs.advance()
+    assert handle.result(0) == 6_000_000
+
+
+@pytest.mark.parametrize("case", ["step", "child's argument", "child's result", "enqueue"])
+def test_workflow_can_catch_a_value_that_is_too_large(app, jobs, traffic, case):
+    @app.job(attempts=1)
+    def double(text: str) -> str:
+        return 2 * text
+
+    calls = {
+        "step": lambda flow: flow.step(lambda: TOO_LARGE),
+        "child's argument": lambda flow: flow.child(double, TOO_LARGE),
+        "child's result": lambda flow: flow.child(double, LARGE),
+        "enqueue": lambda flow: flow.enqueue(double, TOO_LARGE),
+    }
+
+    @app.workflow
+    def report(flow) -> str:
+        try:
+            return calls[case](flow)
+        except raftq.TooLarge as error:
+            return str(error)
+
+    handle = report.enqueue()
+    jobs.advance()
+    assert f"max_value_bytes is {LIMIT}" in handle.result(0)
+
+
+def test_step_whose_result_is_too_large_is_undone_at_once(app, jobs, traffic, log):
+    def release(booking: str) -> None:
+        log.append(len(booking))
+        if len(log) == 1:
+            raise OSError("once")
+
+    @app.workflow
+    def trip(flow) -> None:
+        flow.options(undo=release, backoff=0.001).step(lambda: TOO_LARGE)
+
+    handle = trip.enqueue()
+    jobs.advance("1m")
+    with pytest.raises(raftq.JobFailed, match="TooLarge"):
+        handle.result(0)
+    assert log == [LIMIT, LIMIT]
