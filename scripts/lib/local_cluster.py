@@ -29,11 +29,21 @@ class SlowProxy(CuttingProxy):
 class LocalCluster(ClusterProcess):
     """Nodes n1, n2, … in a new folder; one of them is a standalone node."""
 
-    def __init__(self, folder: Path, count: int = 3, *flags: str) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        count: int = 3,
+        *flags: str,
+        program: Path | None = None,
+        env: dict[str, str] | None = None,
+    ) -> None:
+        """``program`` is a script to run in the place of ``raftqd``, and ``env`` has further variables."""
         folder.mkdir()
         # Tests give their nodes the sources of this checkout, and a folder for secrets that all of them share.
-        env = {"PYTHONPATH": os.environ.get("PYTHONPATH", ""), "XDG_CONFIG_HOME": str(folder)}
-        super().__init__(folder, count, *flags, env=env)
+        paths = [os.environ.get("PYTHONPATH", ""), *([str(program.parent)] if program else [])]
+        env = {"PYTHONPATH": os.pathsep.join(paths), "XDG_CONFIG_HOME": str(folder), **(env or {})}
+        module = program.stem if program else "raftq_cluster"
+        super().__init__(folder, count, *flags, program=module, env=env)
 
     def add_behind(self, proxies: list[SlowProxy]) -> None:
         """Give an empty cluster a node for each proxy, through which its peers reach it."""

@@ -21,7 +21,8 @@ from tests.checkers.history import DONE, HARNESS_ERROR, History
 from tests.checkers.queues import MAX_RUNNING, above_limit
 from tests.checkers.violations import violations
 from tests.workloads.client import Client
-from tests.workloads.kinds import LIMITED, NUMBERED, QUEUES
+from tests.workloads.http import V1Http
+from tests.workloads.kinds import LIMITED, NUMBERED, QUEUES, LargeProducer
 from tests.workloads.pool import DIALECTS, client_pool
 from tests.workloads.speaking import Address
 from tests.workloads.sqs import SqsClient
@@ -68,6 +69,13 @@ class Load:
     def add_client(self, client: Client) -> None:
         """Add a client to the usual ones. Call this before ``begin``."""
         self._clients.append(client)
+
+    def add_large_values(self, seed: str) -> None:
+        """Add a producer of large values for each protocol. Call this before ``begin``."""
+        for name, speaker in (("large1", V1Http), ("large2", V1Text)):
+            self.add_client(
+                LargeProducer(self, name, Random(f"{seed}/{name}"), speaker(self._address))
+            )
 
     def expect_data_loss(self) -> None:
         """Leave out the clients that check their own queues at once. Call this before :meth:`begin`."""

@@ -304,6 +304,7 @@ class PostgresRun:
     ) -> None:
         seed = f"{self._options.seed}/{number}"
         load = Load(f"/chaos/{seed}/", lambda: list(deployment.nodes), deployment.address, seed)
+        load.add_large_values(seed)
         for name, dsn in (("sql1", deployment.dsn), ("sql2", deployment.pooler.dsn)):
             load.add_client(SqlProducer(load, name, Random(f"{seed}/{name}"), dsn))
         result, spans = Result(number, load.broken, attempts=load.attempts), list[Span]()

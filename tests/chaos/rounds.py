@@ -85,6 +85,7 @@ class Round:
         of_round, nodes = f"{seed}/{number}", cluster.nodes
         self._load = Load(f"/chaos/{of_round}/", lambda: list(nodes), self._address, of_round,
                           on_violation=self._on_violation)  # fmt: skip
+        self._load.add_large_values(of_round)
         self.report = self._load.report
         self.result = Result(number, self._load.broken, attempts=self._load.attempts)
         self._after = Aftermath(

@@ -10,6 +10,7 @@ import asyncio
 from random import Random
 from typing import Any, Final
 
+from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.core.outcomes import Claimed, Renewed, TaskRow
 from tests.checkers.history import DONE
 from tests.workloads.client import Client, DocumentClient, Surroundings
@@ -25,6 +26,9 @@ QUEUES: Final = (SHARED, OTHER, NUMBERED, LIMITED)
 _SIZES: Final = (0, 0, 20, 200, 3_000)
 HUGE_SHARE: Final = 0.005  # of values that are larger than a segment of the log of simulated nodes
 HUGE_BYTES: Final = 40_000
+LARGE_SHARE: Final = 0.03  # of the steps of a ``LargeProducer``: one in eight seconds
+_LARGE_WAIT_S: Final = 8.0  # beyond the usual patience, because each part takes a log entry
+_LARGE_SIZES: Final = (LARGE_BYTES, LARGE_BYTES, 3 * LARGE_BYTES)
 _LEASES_MS: Final = (1_000, 1_000, 4_000)  # EntroQ's are at least a second
 
 
@@ -67,6 +71,20 @@ class Producer(Tagging):
             last["after"] = [part["id"] for part in others]
         document = {"claimant": self.name, "inserts": inserts}
         await self.call("modify", document, tags=tags, keyed=0.75)
+
+
+class LargeProducer(Tagging):
+    """Now and then inserts a value that goes through the log in parts. The usual workers claim it and hand it on."""
+
+    think_s = 0.5
+
+    async def step(self) -> None:
+        if self._tags and self.chance.random() > LARGE_SHARE:
+            return
+        tag, padding = self.new_tag(), "." * self.chance.choice(_LARGE_SIZES)
+        part = {"queue": self.run_of.prefix + LIMITED, "value": value_of(tag, padding)}
+        document = {"claimant": self.name, "inserts": [part]}
+        await self.call("modify", document, tags=(tag,), keyed=0.75, wait_s=_LARGE_WAIT_S)
 
 
 class Worker(Tagging):

@@ -31,8 +31,8 @@ from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import check_size, encode_json
 from raftq.wire.job_header import InvalidHeader, read_header
-from raftq.worker.completions import Completion, done_with
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
+from raftq.worker.completions import Completion, done_with
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 

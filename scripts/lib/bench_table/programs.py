@@ -103,6 +103,7 @@ PROGRAMS = (
     Program("export-import", "export_import.py", is_long=True),
     Program("memory", "task_memory.py", is_long=True),
     Program("noisy-neighbor", "noisy_neighbor.py", is_long=True),
+    Program("large-values", "large_values.py", is_long=True),
     Program("shards", "shard_cpu.py", is_long=True),
     Program("history", "history.py", is_long=True),
     Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
