@@ -65,6 +65,8 @@ _CLUSTER: Final[Json] = {
     "warnings": [],
     "notes": [],
     "is_crowded": False,
+    "max_value_bytes": 16_777_216,
+    "max_body_bytes": 37_748_736,
     "members": [
         {
             "id": "n1",
