@@ -20,6 +20,7 @@ from tests.swarm.episode import Episode, seed_of
 from tests.swarm.generator import Generator
 
 EPISODES: Final = 200
+LARGE_EPISODES: Final = 5  # further ones with large values
 OUTAGE: Final = b""  # in place of an entry
 
 
@@ -53,27 +54,35 @@ def replay(log: list[bytes], log_format: int) -> Machine:
 
 
 class _RecordedEpisode(Episode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.log: list[bytes] = []
+
+    def _apply(self, bound: list[list[Any]], *, is_remote: bool = False) -> None:
+        super()._apply(bound, is_remote=is_remote)
+        primary, encoded = self.primary, [*map(encode_segment, bound)]
+        self.log.append(encode_entry(primary.now_ms, seed_of(primary.index), encoded))
+
     def _lower(self, limit: Any, value: int) -> None:
         """Keep the real limits, because they are part of the rules."""
 
 
 def _record(seed: int) -> GoldenEpisode:
-    episode, log = _RecordedEpisode(), list[bytes]()
-    for step in Generator(seed, episode.primary).steps():
+    episode = _RecordedEpisode()
+    log = episode.log
+    if seed < 0:
+        episode.run([steps.PartSize(5)])
+    for step in Generator(abs(seed), episode.primary).steps():
         if isinstance(step, steps.Outage):
             log.append(OUTAGE)
         elif not isinstance(step, steps.Entry | steps.Backup):
             continue
         episode.run([step])
-        if isinstance(step, steps.Entry):
-            primary, (segments, _) = episode.primary, episode.applied[-1]
-            encoded = [*map(encode_segment, segments)]
-            log.append(encode_entry(primary.now_ms, seed_of(primary.index), encoded))
     machine = replay(log, NEWEST)
     assert machine.digest() == episode.primary.digest()
     return GoldenEpisode(log, fingerprint(machine), [*map(encode_chunk, machine.snapshot())])
 
 
 if __name__ == "__main__" and not path_of(NEWEST).exists():
-    packed = msgpack.packb([_record(seed) for seed in range(EPISODES)])
+    packed = msgpack.packb([_record(seed) for seed in range(-LARGE_EPISODES, EPISODES)])
     path_of(NEWEST).write_bytes(zlib.compress(packed, 9))
