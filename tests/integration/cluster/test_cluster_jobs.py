@@ -19,7 +19,7 @@ from raftq_cluster.service.jobs.actions import PAGE_TASKS
 
 JOBS = 60
 RUNNING = 3
-FAILED = 1_000
+FAILED = 1_500  # more than a page
 
 
 @asynccontextmanager
