@@ -122,10 +122,13 @@ def search(backlog: Backlog, jobs: int) -> Figures:
 
 def delete(backlog: Backlog, jobs: int) -> Figures:
     backlog.fill(jobs)
+    yield figure("memory before rm --queue", anonymous_bytes(backlog.node.pid) / 1e6, "MB")
     yield from backlog.command("rm --queue", "rm", "--queue", QUEUE, "--yes")
     require(not backlog.count(), "rm --queue")
     time.sleep(2)  # the node returns free memory once a second
     yield figure("memory after rm --queue", anonymous_bytes(backlog.node.pid) / 1e6, "MB")
+    backlog.fill(jobs)
+    yield figure("memory after a second fill", anonymous_bytes(backlog.node.pid) / 1e6, "MB")
 
 
 def cancel(backlog: Backlog, jobs: int) -> Figures:

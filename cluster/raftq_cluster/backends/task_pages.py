@@ -7,7 +7,8 @@ exactly one page, even if it is changed meanwhile. The exception is a task that 
 its followers get new insertion numbers (``Task.seq``), as if they were deleted and inserted again. So do
 the tasks of a prefix that moves to another shard, where the listing starts again.
 
-A filter is applied while the list is built, so a search sorts and copies only the tasks that match.
+A filter is applied while the list is built, so a search sorts and copies only the tasks that match. A request does a
+limited part of that work, so that it does not time out. Until the list is complete, its pages are empty.
 """
 
 import asyncio
@@ -28,6 +29,7 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
 TASKS_PER_STEP: Final = 10_000  # tasks examined per event loop iteration: a few ms of work
+SEARCH_STEPS: Final = 20  # of one request with a filter
 MAX_CACHED_LISTINGS: Final = 8  # how many listings are cached at a time
 CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps deleted tasks in memory
 _BATCH_TASKS: Final = 500
@@ -73,7 +75,7 @@ class _CachedListing(NamedTuple):
     machine: Machine
     as_of: int  # the log index
     runs: Sequence[_Run]
-    is_long: bool = False  # whether it took several steps to build
+    steps: Iterator[None]  # those that remain until ``runs`` is complete
 
     def is_current(self, machine: Machine, start_index: int) -> bool:
         """Return whether this has the tasks of ``machine`` for a listing that began at ``start_index``."""
@@ -110,19 +112,24 @@ class TaskPages:
             cursor = _Cursor(moves=moves)
         listing = (request.query.queue, request.after, request.filter)
         cached = self._cache.get(listing)
-        is_first_page = cursor.last_seq == 0
-        if is_first_page or cached is None or not cached.is_current(machine, cursor.start_index):
-            cached = await _build_listing(machine, *listing)
-            if cached.is_long:  # a shorter listing is quickly built again
-                self._add_to_cache(listing, cached)
+        if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
+            runs: list[_Run] = []
+            cached = _CachedListing(machine, machine.index, runs, _build(machine, *listing, runs))
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
+        for step, _ in enumerate(cached.steps, 1):
+            if step == 1:  # a listing without steps is quickly built again
+                self._add_to_cache(listing, cached)
+            if step == SEARCH_STEPS and request.filter != NO_FILTER:
+                return TaskRows([], next=str(cursor))
+            await asyncio.sleep(0)
         page = _next_page(request, cached, cursor)
         if not page.next:  # the caller may have deleted all these tasks
             self._evict(listing)
         return page
 
     def _add_to_cache(self, listing: _Listing, cached: _CachedListing) -> None:
+        """Cache a listing, or extend its lifetime."""
         self._evict(listing)
         if len(self._cache) == MAX_CACHED_LISTINGS:
             self._evict(next(iter(self._cache)))
@@ -163,20 +170,20 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
         await asyncio.sleep(0)
 
 
-async def _build_listing(
-    machine: Machine, name: str, awaited_id: str, wanted: TaskFilter
-) -> _CachedListing:
-    """Collect the tasks that wait for ``awaited_id``, or else those of the queue ``name``, in insertion order."""
-    index, queue = machine.index, machine.queues.get(name)
+def _build(
+    machine: Machine, name: str, awaited_id: str, wanted: TaskFilter, runs: list[_Run]
+) -> Iterator[None]:
+    """Add the tasks that wait for ``awaited_id``, or else those of the queue ``name``, to ``runs``. Yield between steps."""
     if awaited_id:
         followers = list(machine.links.dependents.get(awaited_id, {}).values())
-        return await _select(machine, index, followers, wanted)
-    if queue is None:
-        return _CachedListing(machine, index, ())
+        yield from _select(followers, wanted, runs)
+        return
+    if (queue := machine.queues.get(name)) is None:
+        return
     # The queue can change between two steps. A view has the tasks of one moment without copying them.
     if queue.groups is None:
-        members = chain(queue.ready.marked_view(), queue.waiting.view())
-        return await _select(machine, index, members, wanted)
+        yield from _select(chain(queue.ready.marked_view(), queue.waiting.view()), wanted, runs)
+        return
     # Views of all groups at once would copy most tasks. So each group is read when its turn comes. A task that has left
     # it by then is among those that were added to the waiting ones.
     waiting, groups, added = queue.waiting, queue.groups, list[Task]()
@@ -184,16 +191,14 @@ async def _build_listing(
     try:
         names = [wanted.group] if wanted.group else groups.names()
         ready = chain.from_iterable(chain.from_iterable(map(groups.views, names)))
-        return await _select(machine, index, chain(waiting.view(), ready, added), wanted)
+        yield from _select(chain(waiting.view(), ready, added), wanted, runs)
     finally:
         waiting.watchers = tuple([it for it in waiting.watchers if it is not added])
 
 
-async def _select(
-    machine: Machine, index: int, members: Iterable[Task | None], wanted: TaskFilter
-) -> _CachedListing:
-    """Return a listing of the tasks that may match. It can have a task more than once."""
-    tasks, runs, run, steps = filter(None, members), [], list[Task](), 0
+def _select(members: Iterable[Task | None], wanted: TaskFilter, runs: list[_Run]) -> Iterator[None]:
+    """Add the tasks that may match to ``runs``, and yield between steps. A task can be added more than once."""
+    tasks, run = filter(None, members), list[Task]()
     while True:
         selected, is_last = _select_some(tasks, wanted)
         run += selected
@@ -201,9 +206,8 @@ async def _select(
             runs.append(_sorted_run(run))
             run = []
         if is_last:
-            return _CachedListing(machine, index, runs, is_long=steps > 0)
-        steps += 1
-        await asyncio.sleep(0)
+            return
+        yield
 
 
 def _select_some(tasks: Iterator[Task], wanted: TaskFilter) -> tuple[list[Task], bool]:

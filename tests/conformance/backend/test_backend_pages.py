@@ -1,14 +1,12 @@
 """Pages of a queue: every task that stays is on one of them, whatever happens to it meanwhile."""
 
-from itertools import chain
-from typing import Any
-
 import pytest
 from tests.support.in_process.backend_subjects import Subject
 from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq_cluster.backends import task_pages
 from raftq_cluster.backends.api import TaskPage
+from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 
@@ -119,24 +117,19 @@ async def test_task_pages_continue_past_task_that_becomes_blocked(
     assert seen == ids
 
 
-async def test_task_page_has_each_task_once_that_changes_its_state_while_groups_are_read(
+async def test_search_continues_in_later_requests_and_has_each_task_once_that_is_claimed_meanwhile(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 2)
     ids = [f"a{number:02}" for number in range(12)]
-    await subject.do(modify(inserts=[op.Insert("/a", id_, group=id_) for id_ in ids]))
-    steps, select = [], task_pages._select
-
-    async def claim_between_steps(machine: Any, index: int, members: Any, wanted: Any) -> Any:
-        members = iter(members)
-        steps.extend([next(members), next(members)])
-        await subject.do(claim("/a", limit=8))
-        return await select(machine, index, chain(steps, members), wanted)
-
-    with monkeypatch.context() as patched:
-        patched.setattr(task_pages, "_select", claim_between_steps)
-        rows, cursor = await subject.ask(page_of(limit=99))
+    await subject.do(modify(inserts=[op.Insert("/a", id_, group=id_, err="late") for id_ in ids]))
+    await subject.do(modify(inserts=[op.Insert("/a", "other", group="z")]))
+    monkeypatch.setattr(task_pages, "SEARCH_STEPS", 1)
+    search = page_of(limit=99)._replace(filter=TaskFilter(err="late"))
+    rows, cursor = await subject.ask(search)
+    assert not rows  # one step has found too few
+    await subject.do(claim("/a", limit=8))
     while cursor:
-        more, cursor = await subject.ask(page_of(cursor=cursor, limit=99))
+        more, cursor = await subject.ask(search._replace(cursor=cursor))
         rows += more
     assert [row.id for row in rows] == ids

@@ -289,6 +289,7 @@ async def found_ids(shop: Shop, **selection: Any) -> list[str]:
 @on_each_store
 async def test_jobs_finds_text_in_any_spelling_and_in_large_values(shop, monkeypatch):
     monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 2)
+    monkeypatch.setattr(task_pages, "SEARCH_STEPS", 2)
     padding = "x" * 200_000  # a node keeps such a value on disk
     values = {
         "compact": '{"to":"Zoë/<a>"}',

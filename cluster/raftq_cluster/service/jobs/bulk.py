@@ -85,6 +85,7 @@ class _Action:
         reply = api.BulkReply(count=0, workflows=0, before=int(before or before_ms))
         position, query = position or FIRST_PAGE, queries.Tasks(request.queue, "", (), limit, True)
         for _batch in range(BATCHES):
+            count = reply.count
             try:
                 position = await self._batch(
                     TaskPage(query, position, "", self._filter), reply, now_ms
@@ -93,7 +94,8 @@ class _Action:
                 if not reply.count or refusal.code == UNKNOWN:
                     raise
                 break  # the client learns the count, and gets the error with its next request
-            if not position:
+            # A page of a search that is empty has used the search's budget.
+            if not position or (any(self._filter) and reply.count == count):
                 break
         reply.next = f"{reply.before}:{position}" if position else UNSET
         return self._index, reply

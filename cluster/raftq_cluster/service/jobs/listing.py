@@ -124,6 +124,8 @@ class Listing:
             if not position:
                 position = FIRST_PAGE
                 scans.pop()
+            elif any(self._filter) and not tasks:  # the search has used its budget
+                break
         if not scans:
             return found, None
         return found, Cursor(cursor.before, scans[-1].pass_number, position, scans[-1].queue)
