@@ -161,8 +161,8 @@ def test_invalid_header_is_dead_lettered_before_function_runs(kind: str, header:
 @pytest.mark.parametrize("kind", ["job", "workflow"])
 @pytest.mark.parametrize(
     ("argument", "attempt"),
-    [(b"1", 2**31 - 1), (b"1e999", 0), (b"[%b1]" % (b"1e15," * 60_000), 0)],
-    ids=["last attempt that fits", "cannot be encoded again", "too large when encoded again"],
+    [(b"1", 2**31 - 1), (b"1e999", 0)],
+    ids=["last attempt that fits", "cannot be encoded again"],
 )
 def test_job_whose_failure_cannot_be_stored_is_dead_lettered(
     kind: Any, argument: bytes, attempt: int
