@@ -26,33 +26,33 @@ from local_cluster import LocalCluster
 VALUE_BYTES = 16_000_000
 LEASE_S = 3.0
 PROBE_S = 0.002
-BLOCKS = "RAFTQ_BENCH_BLOCKS"  # the folder in which each node keeps its longest block
+MIN_BLOCK_S = 0.005  # shorter ones are not noted
+BLOCKS = "RAFTQ_BENCH_BLOCKS"  # the folder in which each node notes its blocks
 
 
 def run_node() -> None:
-    """Run ``raftqd`` with a timer that notes the most CPU time between two of its calls: of the loop, and of all threads.
+    """Run ``raftqd`` with a timer that notes the CPU time between two of its calls: of the loop, and of all threads.
 
     The second is an upper bound, because another thread blocks the loop only while it holds the GIL.
     """
     from raftq_cluster.__main__ import main as raftqd
     from raftq_cluster.service.service import Service
 
-    path, start = Path(os.environ[BLOCKS], str(os.getpid())), Service.start
+    path, start = Path(os.environ[BLOCKS], f"{os.getpid()}.json"), Service.start
 
-    def probe(before_s: tuple[float, float], longest_s: list[float]) -> None:
-        now_s = (time.thread_time(), time.process_time())
-        longer_s = [
-            max(it, now - before)
-            for it, now, before in zip(longest_s, now_s, before_s, strict=True)
-        ]
-        if longer_s != longest_s and (path.parent / "begun").exists():
-            path.with_suffix(".new").write_text(json.dumps(longest_s := longer_s))
-            path.with_suffix(".new").replace(path.with_suffix(".json"))
-        asyncio.get_running_loop().call_later(PROBE_S, probe, now_s, longest_s)
+    path.write_text("[0, 0]\n")
+
+    def probe(loop_s: float, threads_s: float) -> None:
+        block_s = (time.thread_time() - loop_s, time.process_time() - threads_s)
+        if block_s[1] > MIN_BLOCK_S and (path.parent / "begun").exists():
+            with path.open("a") as file:
+                print(json.dumps(block_s), file=file)
+        clocks_s = (time.thread_time(), time.process_time())
+        asyncio.get_running_loop().call_later(PROBE_S, probe, *clocks_s)
 
     async def start_with_probe(service: Service) -> None:
         await start(service)
-        probe((time.thread_time(), time.process_time()), [0.0, 0.0])
+        probe(time.thread_time(), time.process_time())
 
     Service.start = start_with_probe  # type: ignore[method-assign,assignment]
     raftqd()
@@ -111,15 +111,19 @@ def measure(cluster: LocalCluster, blocks: Path, given: argparse.Namespace) -> l
     wait_s = longest_insert_s(cluster.text_url(leader), senders)
     counts = [json.loads(sender.communicate()[0]) for sender in senders]
     files = list(blocks.glob("*.json"))
-    loop_s, threads_s = map(max, zip(*[json.loads(it.read_text()) for it in files], strict=True))
+    noted = [json.loads(line) for it in files for line in it.read_text().splitlines()]
+    loop_s, threads_s = (sorted(column) for column in zip(*noted, strict=True))
+    values = sum(it["values"] for it in counts)
+    # A stall of a virtual machine counts as CPU time. The second figure leaves out such rare blocks.
     figures = {
-        "longest block of an event loop, CPU time": (loop_s * 1e3, "ms"),
-        "the same with all threads": (threads_s * 1e3, "ms"),
+        "longest block of an event loop, CPU time": (loop_s[-1] * 1e3, "ms"),
+        "longest that recurs as often as values are sent": (loop_s[-values:][0] * 1e3, "ms"),
+        "longest with all threads": (threads_s[-1] * 1e3, "ms"),
         "longest wait of a small insert": (wait_s * 1e3, "ms"),
         "elections": (cluster.status(cluster.leader())["term"] - term, "elections"),
         "leases lost by the sender": (sum(it["lost"] for it in counts), "leases"),
         "peak memory of a node": (max(peak_bytes(it.stem) for it in files) / 1e6, "MB"),
-        "time per value": (given.seconds * 1e3 / sum(it["values"] for it in counts), "ms"),
+        "time per value": (given.seconds * 1e3 / values, "ms"),
     }  # fmt: skip
     return [
         {"name": name, "value": round(value), "unit": unit, "better": "lower"}
