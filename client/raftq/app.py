@@ -320,6 +320,7 @@ class App(MigrationHints):
             keep: how long an ended workflow is kept with its result, its journal and its key; default a day.
             max_running: the maximum number of these workflows between start and end, including those that wait.
             max_running_per_group: like ``max_running``, but for each group.
+            order: which workflow starts or continues next, as for :meth:`job`; but not ``"strict"``.
 
         Raises:
             ValueError: as for :meth:`job`.
@@ -336,6 +337,10 @@ class App(MigrationHints):
         check_options("@app.workflow", options, WorkflowOptions.__annotations__, {})
         queue = self._new_queue(function, options.get("name") or getattr(function, "__name__", ""))
         config = config_of(queue, options)
+        if config.order == "strict":
+            raise ValueError(
+                f'{queue}: a workflow cannot have order="strict": use order="fifo" and max_running_per_group=1'
+            )
         timeout_ms = duration_ms(config.timeout_s or 0)  # of the whole workflow, not of one run
         keep_ms = duration_ms(WORKFLOW_KEEP) if config.keep_ms is None else config.keep_ms
         config = replace(config, timeout_s=None, keep_ms=keep_ms)

@@ -53,14 +53,18 @@ class _ClaimOptions(TypedDict, total=False):
     order: Order | None
 
 
-class WorkflowOptions(_CommonOptions, total=False):
-    """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
-
+class _ScheduleOptions(TypedDict, total=False):
     schedule: Duration | Schedule
     timezone: str | tzinfo
 
 
-class JobOptions(WorkflowOptions, _ClaimOptions, total=False):
+class WorkflowOptions(_CommonOptions, _ScheduleOptions, total=False):
+    """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
+
+    order: Literal["random", "fifo", "priority"] | None
+
+
+class JobOptions(_CommonOptions, _ScheduleOptions, _ClaimOptions, total=False):
     """The options of ``@app.job``."""
 
     external: bool

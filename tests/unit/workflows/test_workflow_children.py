@@ -478,13 +478,12 @@ def test_failed_child_is_reported_as_failed(app, jobs, caplog):
 
 @pytest.mark.parametrize(("step", "repeated"), [(1, "ab"), (2, "b")])
 def test_fork_waits_for_max_running_and_then_counts(app, jobs, log, step, repeated):
-    @app.workflow(max_running=1)
+    @app.workflow(max_running=1, order="fifo")
     def deploy(flow, name: str) -> None:
         flow.step(log.append, f"{name} a")
         flow.step(log.append, f"{name} b")
         flow.sleep("1h")
 
-    app.client.configure(deploy.queue, order="fifo")
     first = deploy.enqueue("first")
     jobs.advance("61m")
     deploy.enqueue("second")
@@ -499,3 +498,27 @@ def test_fork_waits_for_max_running_and_then_counts(app, jobs, log, step, repeat
     assert log == [f"first {letter}" for letter in repeated]
     jobs.advance("5m")
     assert (fork.status().state, log[-1]) == ("finished", "third b")
+
+
+def test_priority_orders_the_starts_and_the_wake_ups_of_workflows(app, jobs, log):
+    @app.workflow(order="priority")
+    def ranked(flow, priority: int) -> None:
+        flow.step(log.append, priority)
+        flow.receive("go")
+        flow.step(log.append, priority)
+
+    jobs.advance()  # the worker stores the order
+    app.client.configure(ranked.queue, paused=True)
+    handles = [ranked.options(priority=it).enqueue(it) for it in (0, -1, 2, 1)]
+    for _ in range(2):
+        app.client.configure(ranked.queue, paused=False)
+        jobs.advance()
+        app.client.configure(ranked.queue, paused=True)
+        for handle in handles:
+            handle.send("go")
+    assert log == [2, 1, 0, -1] * 2
+
+
+def test_workflow_refuses_strict_order(app):
+    with pytest.raises(ValueError, match="max_running_per_group=1"):
+        app.workflow(name="ranked", order="strict")(lambda _flow: None)
