@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import raftq
-from tests.soak.events import Event, Ran, Stepped, record
+from tests.soak.events import Counted, Event, Ran, Stepped, record
 
 EVENTS_VARIABLE: Final = "SOAK_EVENTS"
 RECEIPTS: Final = "/receipts/all"
@@ -30,6 +30,11 @@ AFTER_REVIEW: Final = ("review", "label", *UNDO_OF.values())  # steps that follo
 CHUNKS: Final = 20  # that a run emits
 QUOTE_STEPS: Final = 3
 ADD_TO_CART: Final = raftq.Signal("add_to_cart", int, reply=str)
+TENANT_RATE: Final = 2  # of ``classify``, per second and group
+CLASSIFICATIONS: Final = 6  # of each document
+DOCUMENT_BYTES: Final = 2_000_000
+PAGE_BYTES: Final = 50_000
+POISON: Final = "poison"  # a document that begins with it fails each call of ``embed``
 _UPDATES_PER_RESTART: Final = 3
 _TICK_EXPIRES_S: Final = 3_600
 _FAILURE_RATE: Final = 0.05
@@ -63,13 +68,18 @@ def _fail_sometimes() -> None:
         raise raftq.RetryError("the bank is busy", delay="1s")
 
 
-async def _run_limited(item: str, payload: str, seconds: float) -> None:
-    job, began_s = raftq.current_job(), time.monotonic()
-    await asyncio.sleep(seconds)
-    claimed_ms = job.task.modified
+def _record_run(began_s: float) -> None:
+    task = raftq.current_job().task
     # In the response to a retried claim, ``modified`` is not the time of the claim.
-    if job.task.at - claimed_ms == LEASE_S * 1_000:
-        _record(Ran(job.queue, began_s, claimed_ms, time.time() < job.task.at / 1e3 - 1))
+    if task.at - task.modified == LEASE_S * 1_000:
+        is_leased = time.time() < task.at / 1e3 - 1
+        _record(Ran(task.queue, began_s, task.modified, is_leased, task.group))
+
+
+async def _run_limited(item: str, payload: str, seconds: float) -> None:
+    began_s = time.monotonic()
+    await asyncio.sleep(seconds)
+    _record_run(began_s)
     _store_receipt(item=item, payload=payload)
 
 
@@ -173,6 +183,35 @@ async def cart(flow: raftq.AsyncFlow, holds: list[str]) -> list[str]:
     return flow.restart(holds)
 
 
+def digest_of(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def pages_of(text: str) -> list[str]:
+    return [text[start : start + PAGE_BYTES] for start in range(0, len(text), PAGE_BYTES)]
+
+
+def extract(text: str) -> str:
+    return text.upper()
+
+
+def embed(pages: list[str]) -> list[str]:
+    """A batch job. Its calls mix documents, and some fail as a whole."""
+    _record(Counted("batches of several jobs", int(len(pages) > 1)))
+    if any(page.startswith(POISON.upper()) for page in pages):
+        raise ValueError(POISON)
+    _fail_sometimes()
+    return [digest_of(page) for page in pages]
+
+
+async def classify(_page: int) -> str:
+    """Return the tenant that the job has inherited. Some runs back off for the whole tenant."""
+    if random.random() < _FAILURE_RATE:
+        raise raftq.Snooze("1s", reason="HTTP 429", scope="group")
+    _record_run(time.monotonic())
+    return raftq.current_job().task.group
+
+
 class Shop:
     """One app with its functions."""
 
@@ -217,3 +256,18 @@ class Shop:
         self.order = app.workflow(**common)(order)
         self.quote = app.workflow(**common)(quote)
         self.cart = app.workflow(**common)(cart)
+        self.ingest = self._add_ingest(common, ship_job)
+
+    def _add_ingest(self, common: dict[str, Any], ship_job: Any) -> Any:
+        """Add a workflow with a large argument and step result, children in batches, and a limit for each tenant."""
+        batches = self.app.batch_job(size=16, wait="200ms", retry_on=OSError, history=False)
+        limited = self.app.job(rate_per_group=f"{TENANT_RATE}/s", burst=1, history=HISTORY_S)
+        embed_job, classify_job = batches(embed), limited(classify)
+
+        async def ingest(flow: raftq.AsyncFlow, item: str, text: str) -> list[str]:
+            digests = await flow.map(embed_job, pages_of(await flow.step(extract, text)))
+            tenants = await flow.map(classify_job, range(CLASSIFICATIONS))
+            await flow.enqueue(ship_job, item, payload_of(item), [])
+            return digests + tenants
+
+        return self.app.workflow(**common)(ingest)

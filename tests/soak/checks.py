@@ -10,7 +10,15 @@ from math import inf
 from typing import Final, TypeVar
 
 from tests.chaos.guarantees import Guarantee
-from tests.soak.application import AFTER_REVIEW, CHUNKS, MAX_RUNNING, RATE, TICK_S, UNDO_OF
+from tests.soak.application import (
+    AFTER_REVIEW,
+    CHUNKS,
+    MAX_RUNNING,
+    RATE,
+    TENANT_RATE,
+    TICK_S,
+    UNDO_OF,
+)
 from tests.soak.events import (
     Acknowledged,
     Cancelled,
@@ -53,6 +61,9 @@ GUARANTEES: Final = (
     Guarantee("A cancelled job or workflow stores no result", "cancellations", ("not cancelled",)),
     Guarantee("A concurrency limit holds", "runs at the limit", ("limit exceeded",)),
     Guarantee("A rate limit holds", "rate-limited runs", ("rate exceeded",)),
+    Guarantee("A tenant's rate limit holds for its children", "runs of tenants", ("tenant's rate exceeded",)),
+    Guarantee("A batch fails only the job with the bad item", "batches of several jobs", ("wrong batch",)),
+    Guarantee("Large arguments and results arrive intact", "large documents", ("wrong document",)),
     Guarantee("A schedule fires once per tick", "ticks", ("tick repeated", "tick missed")),
     Guarantee("A FIFO queue delivers each group in order", "FIFO messages", ("out of order",)),
     Guarantee("A workflow's step has one result", "step results", ("step has two results",)),
@@ -83,8 +94,8 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
     for counted in events[Counted]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
-    for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _schedules, _order, _steps, _updates,
-                 _undos, _streams, _outputs, _forks, _rollbacks, _disks, _history, _backups, _growth):  # fmt: skip
+    for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _order, _steps,
+                 _updates, _undos, _streams, _outputs, _forks, _rollbacks, _disks, _history, _backups, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
 
@@ -157,6 +168,17 @@ def _rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
             if tokens < 0:
                 yield f"rate exceeded: {queue} at {claimed_ms}"
                 tokens = 0
+
+
+def _tenant_rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """With ``burst=1``, no second has more claims than the rate."""
+    for queue, runs in _runs(events, "/classify").items():
+        evidence["runs of tenants"] += len(runs)
+        for tenant, own in _grouped(runs, lambda it: it.group).items():
+            times_ms = sorted(it.claimed_ms for it in own)
+            for first_ms, last_ms in zip(times_ms, times_ms[TENANT_RATE:], strict=False):
+                if last_ms - first_ms < 1_000:
+                    yield f"tenant's rate exceeded: {tenant} in {queue} at {last_ms}"
 
 
 def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:

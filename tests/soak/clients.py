@@ -13,16 +13,22 @@ from typing import Any, Final
 import raftq
 from tests.soak.application import (
     ADD_TO_CART,
+    CLASSIFICATIONS,
+    DOCUMENT_BYTES,
     HISTORY_S,
     LEASE_S,
+    POISON,
     QUOTE_STEPS,
     RECEIPTS,
     Shop,
+    digest_of,
+    pages_of,
     payload_of,
 )
 from tests.soak.events import (
     Acknowledged,
     Cancelled,
+    Counted,
     Deduplicated,
     Deleted,
     Delivered,
@@ -43,6 +49,7 @@ _TIMEOUT_S: Final = 20
 _WORKFLOW_S: Final = 300  # from the signal to the end
 _GROWING: Final = 0.65  # the share of a cycle in which nobody consumes the backlog
 _CART_UPDATES: Final = 8
+_TENANTS: Final = ("acme", "globex")
 _SEARCH_EVERY_S: Final = 15
 
 
@@ -77,6 +84,7 @@ class Clients:
             produce("order", 5, self._order),
             produce("quote", 10, self._quote),
             produce("cart", 12, self._cart),
+            produce("ingest", 30, self._ingest, burst=2),
             produce("large", 0.7, self._put_large),
         ]
 
@@ -195,6 +203,26 @@ class Clients:
         replies, retried = [await asyncio.gather(*map(add, range(_CART_UPDATES))) for _ in range(2)]
         await request("signal", partial(cart.asend, "check_out", id="click"))
         self._traffic.record(Updated(item, replies, retried, await self._result(cart)))
+
+    async def _ingest(self, item: str) -> None:
+        """Two documents arrive together, so they share batches. One of five is poison."""
+        request, chance = partial(self._traffic.request, "workflows"), self._chance(item)
+        tenant, is_poison = chance.choice(_TENANTS), chance.random() < 0.2
+        text = POISON * is_poison + payload_of(item, DOCUMENT_BYTES)
+        ingest = self.shops["/shop"].ingest.options(key=item, group=tenant)
+        handle = await request("enqueue", partial(ingest.aenqueue, item, text))
+        self._traffic.record(Cancelled(item) if is_poison else Acknowledged(item))
+        try:
+            outcome = await self._result(handle)
+        except raftq.JobFailed as error:
+            outcome = POISON if POISON in str(error) else str(error)
+            await request("delete", partial(self._delete, handle.id))
+            await request("delete", partial(self.client.delete_tasks, "/shop/embed/err"))
+        digests = [digest_of(page) for page in pages_of(text.upper())]
+        if outcome != (POISON if is_poison else digests + [tenant] * CLASSIFICATIONS):
+            kind = "wrong batch" if isinstance(outcome, str) else "wrong document"
+            self._traffic.report(f"{kind}: {item} of {tenant} ended with {outcome}")
+        self._traffic.record(Counted("large documents"))
 
     async def _fork(self, id_: str, step: int) -> str:
         """Return the id of the fork, or "" if another request, or an earlier try of this one, was first."""

@@ -114,6 +114,7 @@ class Ran(Event):
     began_s: float
     claimed_ms: int
     is_leased: bool
+    group: str = ""
 
 
 class Ticked(Event):

@@ -13,10 +13,11 @@ EVENTS: Final = "events.jsonl"  # in the directory of a run
 
 _DESCRIPTION: Final = """\
 Run an application on five real raftqd processes on this machine: jobs with
-keys, limits and schedules, workflows, updates, forks, streams, SQS clients, a
-backlog of large tasks that grows and drains, and the job history. Meanwhile,
-partition the network, delay its links, kill nodes and workers, replace nodes,
-fill a disk, deploy new code and roll it back, and restore backups.
+keys, limits and schedules, workflows, updates, forks, streams, batches, large
+values, tenants, SQS clients, a backlog that grows and drains, and the job
+history. Meanwhile, partition the network, delay its links, kill nodes and
+workers, replace nodes, fill a disk, deploy new code and roll it back, and
+restore backups.
 
 At the end, check every acknowledged operation, and that no resource keeps
 growing; the latter needs at least 30 minutes. Ctrl-C ends the run early, and

@@ -45,6 +45,10 @@ def notified(claimed_ms: int) -> Event:
     return e.Ran("/shop/notify", 0, claimed_ms, True)
 
 
+def classified(claimed_ms: int, tenant: str = "acme") -> Event:
+    return e.Ran("/shop/classify", 0, claimed_ms, True, tenant)
+
+
 def run(name: str, count: int = CHUNKS) -> list[str]:
     return [f"answer/1 answer {name} {number}" for number in range(count)]
 
@@ -66,6 +70,8 @@ CORRECT: list[Event] = [
     e.Deduplicated("charge/1", ("a", "a")),
     synced(0), synced(0.1), synced(0.2), synced(0.3, is_leased=False), synced(1.05),
     *(notified(ms) for ms in (9_000, 9_000, 9_000, 9_000, 9_250, 9_500, 9_750)),
+    classified(9_000), classified(9_500), classified(9_600, "globex"), classified(10_000),
+    e.Counted("batches of several jobs"), e.Counted("large documents"),
     tick(5_000), tick(10_000, late_ms=5_500), tick(20_000), tick(20_000, app="/steady"),
     step("order/1", "reserve"), step("order/1", "pay", "reserve a"),
     e.Stepped("order/1", "pay", "order/1 pay b", ["order/1 reserve a"], 1),  # it ran twice
@@ -108,6 +114,7 @@ DOCTORED = [
     ("not cancelled", plus(e.Cancelled("charge/1"))),
     ("limit exceeded", plus(synced(0.5))),
     ("rate exceeded", plus(notified(9_600), notified(9_700))),
+    ("tenant's rate exceeded", plus(classified(10_499))),
     ("tick repeated", plus(tick(5_000, late_ms=20))),
     ("tick missed", [*without(tick(10_000, 5_500)), tick(10_000, 4_000)]),
     ("tick missed", without(tick(20_000, app="/steady"))),
@@ -140,7 +147,8 @@ DOCTORED = [
     ("backup failed", plus(e.Restored(2, 3, ["large/1"], ["large/2"]))),
     ("keeps growing", plus(*memory(lambda at: 80 + at / 120 + at % 300))),
     *((kind, plus(e.Finding(f"{kind}: seen during the run")))
-      for kind in ("workflow failed", "replicas differ", "no progress", "worker crashed")),
+      for kind in ("workflow failed", "wrong batch", "wrong document", "replicas differ", "no progress",
+                   "worker crashed")),
 ]  # fmt: skip
 
 
@@ -184,7 +192,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 25 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 28 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),
