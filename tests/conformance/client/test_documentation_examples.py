@@ -117,6 +117,11 @@ def test_documentation_example_runs(name, url, tmp_path, monkeypatch):
             test()
 
 
+def test_ingestion_example_passes_its_own_tests():
+    command = [sys.executable, "-m", "pytest", "--quiet", "-p", "no:cacheprovider"]
+    subprocess.run(command, cwd=ROOT / "docs/examples/ingest", check=True)
+
+
 def run_example(name: str) -> SimpleNamespace:
     names: dict[str, Any] = {"__name__": "example"}
     exec(compile(EXAMPLES[name], name, "exec"), names)

@@ -1,0 +1,1 @@
+"""The ingestion example with real processes: ``scripts/e2e ingest``."""
