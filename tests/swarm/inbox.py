@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from itertools import starmap
 from typing import Any, NamedTuple
 
+from raftq.wire.names import role_of
 from raftq_cluster.core import log_records, queries
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import SETTLE
@@ -162,6 +163,12 @@ class InboxChecker:
 
     # --- children --------------------------------------------------------------------------------
 
+    def _is_revived_after(self, parent: Task, child: Task, modify: op.Modify) -> bool:
+        """Return whether a parent had still ended at its child's change, because changes are applied in order."""
+        ids = [change[0] for change in modify.changes]
+        later = ids[ids.index(child.id) + 1 :] if child.id in ids else []
+        return parent.id in later and role_of(self._before[parent].row.queue) == "done"
+
     def _check_outcomes(
         self, modify: op.Modify, by_id: dict[str, Task], messages: list[tuple[Task, LogRecord]]
     ) -> None:
@@ -186,7 +193,8 @@ class InboxChecker:
                     "failed",
                     "needs_fork",
                 )
-                may_wait = code == "incompatible" or owes_undos or _is_over(parent)
+                was_over = _is_over(parent) or self._is_revived_after(parent, child, modify)
+                may_wait = code == "incompatible" or owes_undos or was_over
                 require(may_wait, "a failed child keeps its parent waiting", child.row())
         outcomes = [(task, record) for task, record in messages if record.type == OUTCOME]
         found = [(task.id, record.id, record.reason_code) for task, record in outcomes]
