@@ -124,7 +124,8 @@ def fuzz(data: bytes) -> None:
             operations = [made(source.pick(OPERATIONS), source) for _ in some]
             taken = checked(encode_segment(operations))
             if taken is None:
-                assert any(it[0] in (op.IMPORT, op.MOVE_PREFIX) for it in operations)
+                carried = [it[-1] if it[0] == op.UPLOADED else it for it in operations]
+                assert any(it[0] in (op.IMPORT, op.MOVE_PREFIX) for it in carried)
                 continue  # a part with records that are none
             assert taken == operations, "what has the shape is taken, and is what it was"
         assert decode_segment(encode_segment(operations)) == operations
