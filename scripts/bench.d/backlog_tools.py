@@ -178,7 +178,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*")
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the jobs")
-    given, figures = parser.parse_args(), []
+    given, figures = parser.parse_args(), list[object]()
     for case, jobs in CASES.items():
         if case.__name__ in given.cases or not given.cases:
             with new_node() as backlog:

@@ -35,7 +35,8 @@ def main() -> None:
         first_term = cluster.status(leader)["term"]
         with ExitStack() as probing:
             probes = [probing.enter_context(Probe(it)) for it in cluster.addresses()]
-            fill = [Path(__file__).with_name("fill.py"), cluster[leader].facts["text"], str(tasks)]
+            program = str(Path(__file__).with_name("fill.py"))
+            fill = [program, cluster[leader].facts["text"], str(tasks)]
             has_failed = subprocess.run([sys.executable, *fill], check=False).returncode != 0
         figures = [
             ("elections", cluster.status(cluster.leader())["term"] - first_term, "terms"),

@@ -10,6 +10,8 @@ from raftq_cluster.backends.task_pages import MAX_CACHED_LISTINGS, TaskPages
 class Listing:
     """Stands for the tasks of a long queue."""
 
+    runs = ()
+
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("queues", "kept"), [(1, 1), (20, MAX_CACHED_LISTINGS)])

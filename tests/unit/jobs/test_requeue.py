@@ -48,13 +48,12 @@ async def test_requeue_runs_job_dead_lettered_by_node(how: str) -> None:
             assert (await job.astatus()).state == "finished"
 
 
-def test_requeue_ignores_job_that_has_not_run() -> None:
+def test_requeue_makes_scheduled_job_due_and_ignores_blocked_one() -> None:
     first = send_mail.options(delay="1h").enqueue("ada")
     blocked = send_mail.options(after=[first]).enqueue("ada")
-    for job in (first, blocked):
-        before = job.status().state
+    for job in (blocked, first):
         job.requeue()
-        assert job.status().state == before
+    assert (first.status().state, blocked.status().state) == ("waiting", "blocked")
 
 
 def test_enqueue_over_failed_job_applies_new_priority_and_group() -> None:
