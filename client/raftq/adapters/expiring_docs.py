@@ -5,11 +5,12 @@ as long as its lease. All processes use the same claimant name, so that each of 
 """
 
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient, DocList, calls_of
-from raftq.errors import DependencyError, TooLarge
+from raftq.client.calls import read_in_halves
+from raftq.errors import DependencyError
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Insert, Modified
 from raftq.wire.docs import DocsRequest
@@ -45,7 +46,7 @@ class ExpiringDocs:
 
         docs: list[Doc] = []
         for start in range(0, len(ids), MAX_IDS):
-            docs += await _in_halves(read_some, ids[start : start + MAX_IDS])
+            docs += await read_in_halves(read_some, ids[start : start + MAX_IDS])
         return {doc.id: doc.value for doc in docs}
 
     async def changed(
@@ -63,7 +64,7 @@ class ExpiringDocs:
             )
             return (await calls_of(client).reply("docs", request, DocList, own_wait_s)).docs
 
-        return await _in_halves(read_some, [*versions])
+        return await read_in_halves(read_some, [*versions])
 
     async def replaced(self, client: AsyncClient, doc: Doc, after: int) -> list[Any]:
         """Return the values that a doc has had since the version ``after``, as far as they are kept."""
@@ -136,19 +137,6 @@ class ExpiringDocs:
         while docs := await client.docs(self.namespace, id=id_, omit_values=True):
             if await _succeeds(client.modify(claimant=CLAIMANT, doc_deletes=docs)):
                 return
-
-
-async def _in_halves(
-    read: Callable[[Sequence[str]], Awaitable[list[Doc]]], ids: Sequence[str]
-) -> list[Doc]:
-    """Read docs, in as many requests as it takes for their values to fit into the responses."""
-    try:
-        return await read(ids)
-    except TooLarge:
-        if len(ids) <= 1:
-            raise
-    half = len(ids) // 2
-    return await _in_halves(read, ids[:half]) + await _in_halves(read, ids[half:])
 
 
 def _version_key(id_: str, version: int) -> str:

@@ -20,6 +20,7 @@ from raftq.client.calls import (
     default_claimant,
     delete_document,
     insert_document,
+    read_in_halves,
 )
 from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import InvalidRequest, NotFound, ProtocolError, TooLarge
@@ -373,11 +374,12 @@ class AsyncClient:
         """
         ids = as_list(id)
         tasks: list[Task] = []
-        for start in range(0, max(1, len(ids)), IDS_PER_REQUEST):  # once, without ids
+
+        async def read(some: Sequence[str]) -> list[Task]:
             request = documents.TasksRequest(
                 queue=queue,
                 claimant=claimant,
-                id=ids[start : start + IDS_PER_REQUEST],
+                id=list(some),
                 limit=limit - len(tasks),
                 omit_values=omit_values,
                 state=state,
@@ -385,10 +387,13 @@ class AsyncClient:
                 max_value_bytes=max_value_bytes,
                 consistency=consistency(stale),
             )
-            tasks += (await self._calls.reply("tasks", request, TaskList)).tasks
+            return (await self._calls.reply("tasks", request, TaskList)).tasks
+
+        for start in range(0, max(1, len(ids)), IDS_PER_REQUEST):  # once, without ids
+            tasks += await read_in_halves(read, ids[start : start + IDS_PER_REQUEST])
             if len(tasks) >= limit:
                 break
-        return tasks
+        return tasks[:limit]
 
     async def page(
         self,

@@ -431,6 +431,19 @@ def as_list(names: Name | Iterable[Name]) -> list[Name]:
     return [names] if isinstance(names, str) else list(names)
 
 
+async def read_in_halves(
+    read: Callable[[Sequence[str]], Awaitable[list[R]]], ids: Sequence[str]
+) -> list[R]:
+    """Read tasks or docs by id, in as many requests as it takes for their values to fit into the responses."""
+    try:
+        return await read(ids)
+    except TooLarge:
+        if len(ids) <= 1:
+            raise
+    half = len(ids) // 2
+    return await read_in_halves(read, ids[:half]) + await read_in_halves(read, ids[half:])
+
+
 def consistency(stale: bool) -> Literal["linearizable", "stale"]:
     """Return the ``consistency`` field of a query. A stale read is served without contacting the leader."""
     return "stale" if stale else "linearizable"

@@ -14,6 +14,7 @@ from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
 import raftq
 from raftq.jobs.config import BatchJobOptions, JobOptions
 from raftq.testing import InMemoryApp
+from raftq_cluster.service.limits import Limits
 
 
 @pytest.fixture
@@ -488,3 +489,19 @@ async def test_claim_without_batches_is_woken_while_batch_fills(client, other, c
     await clock.advance(1_000)
     assert ([task.value for task in plain.result()], batched.done()) == ([1], False)
     batched.cancel()
+
+
+@pytest.mark.asyncio
+async def test_worker_stops_cancelled_jobs_whose_items_exceed_one_response(
+    app, queue, client, clock, monkeypatch
+):
+    monkeypatch.setattr(queue._node._service, "limits", Limits(max_listing_bytes=20))
+    work, calls = define(app, hang)
+    for item in range(3):
+        await work.aenqueue(item)
+    async with serving(worker := app.worker(client=client)):
+        await until(lambda: calls)
+        await client.cancel(queue=work.queue)
+        await clock.advance(16_000)
+        await until(lambda: worker.stats.lost == 3 or worker.stats.failed_renewals)
+        assert worker.stats.lost == 3
