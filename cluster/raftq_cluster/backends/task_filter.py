@@ -12,9 +12,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftq.wire.job_header import HEADER
-from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import job_header_of, key_of
+from raftq_cluster.core.field_types import key_of
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
@@ -58,13 +57,11 @@ class TaskFilter(NamedTuple):
         value = task.value
         if not text or type(value) is not bytes or len(value) > MAX_SEARCHED_BYTES:
             return True
-        if job_header_of(shared.optional):
-            return True
         return _has_text(text, task.id, key_of(shared.optional), value)
 
     def has_text(self, row: TaskRow) -> bool:
         """Return whether a task, whose value must be loaded, matches ``text``."""
-        return _has_text(self.text, row.id, key_of(row.optional), task_data(row))
+        return _has_text(self.text, row.id, key_of(row.optional), row.data)
 
     def costs(self) -> tuple[int, int, int]:
         """Return what :meth:`may_select` costs for a task, for each byte of its value, and for each of its error."""

@@ -96,6 +96,11 @@ class TaskRow(NamedTuple):
             raise UnloadedValueError(f"the value of task {self.id!a} is on disk")
         return value
 
+    @property
+    def value_bytes(self) -> int:
+        """The size of the value with ``job_header``, which can have a large result."""
+        return len(self.value) + len(job_header_of(self.optional))
+
     def without_value(self) -> "TaskRow":
         """Return the row for a caller that does not need the value, so that the backend loads nothing."""
         if job_header_of(self.optional):

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import pytest_asyncio
-from msgspec import Raw, convert
+from msgspec import Raw, convert, json
 from msgspec.structs import astuple
 from tests.support.in_process import node as nodes
 from tests.support.in_process.shard_pair import client_of, joined_shards
@@ -308,6 +308,17 @@ async def test_jobs_finds_text_in_any_spelling_and_in_large_values(shop, monkeyp
     assert await found_ids(shop, text='"to": "zoë/<A>"') == list(values)[:5]
     assert await found_ids(shop, text='a "b"\n') == ["header"]
     assert await found_ids(shop, text="KEY-ph") == await found_ids(shop, text="php") == ["php"]
+
+
+async def test_page_of_a_search_ends_when_the_results_of_its_jobs_are_large(shop, monkeypatch):
+    monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 100)
+    await shop.client.put_many(Insert(MAIL, {"to": it}, id=it) for it in ("x1", "y1", "y2"))
+    header = {"result": "z" * 200_000}
+    changes = [{"id": it.id, "version": it.version} for it in await shop.client.tasks(MAIL)]
+    changes = [wire.Change(**it, job_header=Raw(json.encode(header))) for it in changes]
+    await call(shop.service, VERBS["modify"], wire.ModifyRequest(changes=changes), "json")
+    page = await ask(shop.service, "tasks", queue=MAIL, text="y", omit_values=True)
+    assert ([task.id for task in page.tasks], bool(page.next)) == (["y1"], True)
 
 
 @on_each_store

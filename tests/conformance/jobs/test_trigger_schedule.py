@@ -3,6 +3,7 @@
 import pytest
 from tests.support.in_process.services import ask, other_shard, postgres, raft, token
 
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
 
@@ -24,3 +25,14 @@ async def test_trigger_schedule_is_applied_once(site):
         ids.append((await ask(team, "trigger_schedule", id="s", idempotency_key="k")).id)
         (job,) = (await ask(team, "tasks", queue="/mail/digest")).tasks
     assert (ids, job.expires_ms) == ([job.id] * 3, 60_000)
+
+
+@pytest.mark.asyncio
+async def test_trigger_schedule_does_not_read_the_values_of_other_jobs(monkeypatch):
+    schedule = {"queue": "/mail/digest", "schedule": "1h", "overlap": False, "last_job": "gone"}
+    large = {"queue": "/mail/digest", "value": "x" * 300_000}
+    async with raft() as service:
+        monkeypatch.setattr(service, "limits", Limits(max_listing_bytes=1_000))
+        inserts = [{"queue": "/mail/schedules", "id": "s", "value": schedule}, large]
+        await ask(service, "modify", inserts=inserts)
+        assert (await ask(service, "trigger_schedule", id="s")).queue == "/mail/digest"

@@ -5,10 +5,14 @@ from typing import Any
 
 import pytest
 from tests.support.in_process.held_backend import START_MS, HeldBackend
+from tests.support.in_process.services import started
 from tests.support.state_machine.task_table import change, claim, configure, modify
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange
 from raftq_cluster.backends.api import MemberStatus
+from raftq_cluster.backends.values import loading
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.diagnostics import failure_causes
 from raftq_cluster.service.diagnostics.failure_causes import (
@@ -85,6 +89,15 @@ async def test_failure_skips_tasks_with_large_values() -> None:
     told = await explained(service)
     assert (told.sampled, told.failure.tasks, len(told.failure.examples)) == (1, 2, 2)
     await service.stop()
+
+
+async def test_failure_does_not_load_large_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loading, "MAX_LISTING_BYTES", 2 * MAX_VALUE_BYTES)
+    node = RaftNode(VirtualDisk(), spill=SPILL_ALL)
+    async with started(node.backend) as service:
+        await fail(service, b"1", *[b'"%s"' % (b"x" * 200_000)] * 3)
+        await node.until(lambda: node.backend.load().stored_bytes > 200_000)
+        assert (await explained(service)).sampled == 1
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,12 @@
 """Jobs and workflows with large arguments and results, and with ones that are too large."""
 
+import asyncio
+
 import pytest
 
 import raftq
 from raftq.wire.formats import encode
+from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.service.limits import Limits
 
 LIMIT = 600_000
@@ -14,7 +17,8 @@ LARGE, TOO_LARGE = "x" * 500_000, "x" * LIMIT
 def traffic(jobs, monkeypatch):
     """The verbs whose requests (``>``) and replies (``<``) are large, at a node with a low limit."""
     node, seen = jobs.queue._node, []
-    monkeypatch.setattr(node._service, "limits", Limits(max_value_bytes=LIMIT))
+    limits = Limits(max_value_bytes=LIMIT, max_listing_bytes=2 * LIMIT)
+    monkeypatch.setattr(node._service, "limits", limits)
     call = node.call
 
     async def recorded(verb, document):
@@ -135,3 +139,52 @@ def test_step_whose_result_is_too_large_is_undone_at_once(app, jobs, traffic, lo
     with pytest.raises(raftq.JobFailed, match="TooLarge"):
         handle.result(0)
     assert log == [LIMIT, LIMIT]
+
+
+def test_job_takes_jobs_whose_results_exceed_one_response(app, jobs, traffic):
+    @app.job(keep="1d")
+    def part() -> str:
+        return LARGE
+
+    @app.job(keep="1d", attempts=1)
+    def total(parts: list[raftq.Job[str]]) -> int:
+        return sum(len(it.result()) for it in parts)
+
+    handle = total.enqueue([part.enqueue() for _ in range(3)])
+    jobs.advance()
+    assert handle.result(0) == 3 * len(LARGE)
+
+
+def test_fork_of_workflow_whose_arguments_and_result_exceed_the_limit_together(app, jobs, traffic):
+    @app.workflow
+    def echo(flow, text: str) -> str:
+        return flow.step(lambda: text)
+
+    handle = echo.enqueue(LARGE)
+    jobs.advance()
+    fork = handle.fork(step=1)
+    jobs.advance()
+    assert fork.result(0) == handle.result(0) == LARGE
+
+
+def test_page_of_workflows_ends_when_their_results_are_large(app, jobs):
+    @app.workflow
+    def report(_flow) -> str:
+        return LARGE
+
+    for _ in range(4):
+        report.enqueue()
+    jobs.advance()
+    _, page = asyncio.run(jobs.queue._node.call("workflows", WorkflowsRequest()))
+    assert (len(page.workflows), len(app.client.workflows())) == (3, 4)
+
+
+def test_schedule_runs_while_other_jobs_of_its_function_are_large(app, jobs, traffic, log):
+    @app.job(schedule=raftq.Schedule("1h", overlap=False))
+    def digest(text: str = "") -> None:
+        log.append(text)
+
+    for _ in range(3):
+        digest.options(delay="1d").enqueue(LARGE)
+    jobs.advance("3h")
+    assert log == [""] * 3

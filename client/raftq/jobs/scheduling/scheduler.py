@@ -37,6 +37,7 @@ from raftq.model.tasks import Change, Insert, Modification, Task, has_lease
 from raftq.wire.durations import DAY_MS
 from raftq.wire.jobs import MAX_SEARCHED_RUNS, SCHEDULE_HEADER, ScheduledJob
 from raftq.wire.names import SCHEDULES_SUFFIX
+from raftq.wire.sizes import LISTED_BYTES
 from raftq.worker.exceptions import Reject
 from raftq.worker.outages import through_outages
 
@@ -219,7 +220,7 @@ class ScheduleRunner:
             return None
         assert self._client is not None
         read = partial(self._client.tasks, schedule.queue, limit=MAX_SEARCHED_RUNS)
-        jobs = await through_outages(self._client, read)
+        jobs = await through_outages(self._client, partial(read, max_value_bytes=LISTED_BYTES))
         return next((job for job in jobs if job.headers.get(SCHEDULE_HEADER) == schedule_id), None)
 
 

@@ -59,7 +59,7 @@ def workflows(
             if scanned >= MAX_SCANNED:
                 scanned = 0
                 yield
-    sizes = accumulate([len(row.value) + len(status) for row, status in rows], initial=0)
+    sizes = accumulate([row.value_bytes + len(status) for row, status in rows], initial=0)
     return rows[: bisect_left(list(sizes), query.max_bytes)]
 
 

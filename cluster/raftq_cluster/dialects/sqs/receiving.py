@@ -17,7 +17,7 @@ import msgspec
 from raftq.wire import documents as wire
 from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import headers_of, job_header_of, moved_at_of
+from raftq_cluster.core.field_types import headers_of, moved_at_of
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, Modified, Renewed, TaskRow
 from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Tasks
@@ -109,7 +109,7 @@ async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tup
     deliverable = []
     moves: list[op.Operation] = []
     for row in rows:
-        if len(row.value) + len(job_header_of(row.optional)) > MAX_MESSAGE_BYTES:
+        if row.value_bytes > MAX_MESSAGE_BYTES:
             limit = f"the {MAX_MESSAGE_BYTES} bytes of an SQS message"
             await dead_letter(
                 call.service, op.Target(row.id, row.version), row.queue, row.claimant, limit

@@ -82,7 +82,7 @@ async def _move(call: Call, source: str, destination: str) -> tuple[int, int]:
                     operations.append(_move_of(row, target))
                 else:
                     without_destination += 1
-            size_bytes = sum(len(row.value) + len(headers_of(row.optional)) for row in rows)
+            size_bytes = sum(row.value_bytes + len(headers_of(row.optional)) for row in rows)
             step = MAX_READ if size_bytes <= MAX_MESSAGE_BYTES else 1  # log entries must stay small
             for first in range(0, len(operations), step):
                 moved += await _run(call, operations[first : first + step])

@@ -96,14 +96,15 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
 
 async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()) -> list[TaskRow]:
     """Read tasks of a queue, skipping those with large values. Return [] if they are forbidden or damaged."""
-    query = Tasks(queue, claimant="", ids=ids, limit=len(ids) or MAX_OTHERS, omit_values=False)
+    limit = len(ids) or MAX_OTHERS
+    query = Tasks(queue, "", ids, limit, omit_values=False, max_value_bytes=MAX_VALUE_BYTES)
     try:
         rows: list[TaskRow] = (await service.read(query, stale=True)).value
     except Refusal as refusal:
         if refusal.code not in ("forbidden", "value_damaged"):
             raise
         return []
-    return [row for row in rows if len(row.value) <= MAX_VALUE_BYTES]
+    return [row for row in rows if row.value_bytes <= MAX_VALUE_BYTES]
 
 
 # --- what they share -----------------------------------------------------------------------------

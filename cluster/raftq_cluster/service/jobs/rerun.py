@@ -17,6 +17,7 @@ from raftq.wire.formats import Format
 from raftq.wire.history import Record, SearchRequest
 from raftq.wire.job_header import HEADER
 from raftq.wire.names import is_done_queue, role_of
+from raftq.wire.sizes import LISTED_BYTES
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
@@ -83,7 +84,9 @@ async def _triggered(
     schedule = _schedule_of(task)
     if schedule.last_job and not schedule.overlap:
         last = wire.TasksRequest(queue=schedule.queue, id=[schedule.last_job], omit_values=True)
-        others = wire.TasksRequest(queue=schedule.queue, limit=api.MAX_SEARCHED_RUNS)
+        others = wire.TasksRequest(  # for their headers
+            queue=schedule.queue, limit=api.MAX_SEARCHED_RUNS, max_value_bytes=LISTED_BYTES
+        )
         runs = (await ask("tasks", last)).tasks or [
             it
             for it in (await ask("tasks", others)).tasks

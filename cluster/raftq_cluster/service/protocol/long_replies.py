@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.core.field_types import job_header_of
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.tenants import Reservation
@@ -52,10 +53,10 @@ async def convert_values(
     client: ServiceApi, fmt: Format, rows: Sequence[Any], convert: Callable[[Any], Converted]
 ) -> list[Converted]:
     """Like :func:`convert_rows`, for rows whose ``value`` is embedded. That decodes it, except for plain JSON."""
-    decoded = (
-        rows if fmt != "json" else [it for it in rows if job_header_of(getattr(it, "optional", ()))]
+    size_bytes = 0 if fmt == "json" else sum([len(row.value) for row in rows])
+    size_bytes += sum(
+        [it.value_bytes for it in rows if isinstance(it, TaskRow) and job_header_of(it.optional)]
     )
-    size_bytes = sum([len(row.value) for row in decoded])
     if size_bytes <= QUICK_BYTES:
         return await convert_rows(rows, convert)
     return await compute(client, size_bytes, lambda: list(map(convert, rows)))

@@ -17,7 +17,7 @@ from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
 from raftq_cluster.backends.task_data import task_data
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import OptionalFields, headers_of, job_header_of
+from raftq_cluster.core.field_types import OptionalFields, headers_of
 from raftq_cluster.core.log_records import LogRecord, records_of
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import (
@@ -96,7 +96,7 @@ def add_preview(task: wire.Task, row: TaskRow, max_bytes: int) -> None:
     if 0 < len(headers) <= max_bytes:
         task.headers = decode_headers(headers)
     start = value.start if isinstance(value, Stored) else start_of(value)
-    task.value_size = len(value) + len(job_header_of(row.optional))
+    task.value_size = row.value_bytes
     task.value_start = start.decode(errors="ignore") if start and row.encoding != BYTES else UNSET
 
 

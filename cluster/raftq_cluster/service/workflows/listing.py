@@ -111,7 +111,7 @@ async def _stored(
         top_level=request.top_level,
     )
     rows: list[tuple[TaskRow, bytes]] = (await node.read(query, stale=True)).value
-    size_bytes = sum(len(row.value) + len(status) for row, status in rows)
+    size_bytes = sum(row.value_bytes + len(status) for row, status in rows)
     is_cut = size_bytes >= query.max_bytes
     last = (
         _position_of(rows[: request.limit][-1][0]) if is_cut or len(rows) > request.limit else None

@@ -238,7 +238,7 @@ def succession(
         id=old.id,
         version=old.version,
         queue=done_queue(function),
-        value=_with_header(old, header | {SUCCESSOR: id_}),
+        job_header=Raw(json.encode(header | {SUCCESSOR: id_})),
         seen=seen,
         force=True,
     )
