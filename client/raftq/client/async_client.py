@@ -144,7 +144,6 @@ MAX_POLL_S: Final = 2.0
 FIRST: Final = "0"  # the cursor of the first page
 PAGE_TASKS: Final = 1_000  # the default page size
 
-Part = TypeVar("Part", bound="Change | Task | Target | Delete")
 
 # The default error of a dead-lettered task. It needs one, because a move without an error does not count as a failure.
 DEFAULT_DEAD_LETTER_ERROR: Final = "dead-lettered without an error text"

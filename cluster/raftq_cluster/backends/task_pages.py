@@ -112,8 +112,10 @@ class TaskPages:
         if cursor.moves != moves:
             cursor = _Cursor(moves=moves)
         listing = (request.query.queue, request.after, request.filter)
-        cached = self._cache.get(listing)
+        cached, is_bounded = self._cache.get(listing), request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
+            # Searches that keep evicting each other would never end if each began again with a few steps.
+            is_bounded = is_bounded and not cursor.start_index
             runs: list[_Run] = []
             cached = _CachedListing(machine, machine.index, runs, _build(machine, *listing, runs))
         if not cursor.start_index:
@@ -121,7 +123,7 @@ class TaskPages:
         for step, _ in enumerate(cached.steps, 1):
             if step == 1:  # a listing without steps is quickly built again
                 self._add_to_cache(listing, cached)
-            if step == SEARCH_STEPS and request.filter != NO_FILTER:
+            if step == SEARCH_STEPS and is_bounded:
                 return TaskRows([], next=str(cursor))
             await asyncio.sleep(0)
         page = _next_page(request, cached, cursor)

@@ -133,3 +133,16 @@ async def test_search_continues_in_later_requests_and_has_each_task_once_that_is
         more, cursor = await subject.ask(search._replace(cursor=cursor))
         rows += more
     assert [row.id for row in rows] == ids
+
+
+async def test_searches_end_although_they_evict_each_other_from_the_cache(
+    subject: Subject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("TASKS_PER_STEP", "SEARCH_STEPS", "MAX_CACHED_LISTINGS"):
+        monkeypatch.setattr(task_pages, name, 1)
+    await fill(subject, 3)
+    cursors = dict.fromkeys("ab", "0")
+    for err in "abab":
+        search = page_of(cursor=cursors[err])._replace(filter=TaskFilter(err=err))
+        _, cursors[err] = await subject.ask(search)
+    assert cursors == {"a": "", "b": ""}
