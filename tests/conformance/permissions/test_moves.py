@@ -120,8 +120,9 @@ async def test_move_cannot_forge_outcome_of_child(tokens: Tokens) -> None:
 
 async def test_move_cannot_take_data_out_of_queue_that_token_may_not_read(tokens: Tokens) -> None:
     await insert(tokens(*SHOP), ORDER, "t")
-    move = change("t", queue=OWN)
-    await assert_forbidden(tokens("all:/blog/*", "delete:/shop/*"), move, f"read on queue {ORDER}")
+    move, thief = change("t", queue=OWN), tokens("all:/blog/*", "delete:/shop/*")
+    for request in (move, change("t", queue=OWN, job_header={})):  # a new header keeps the value
+        await assert_forbidden(thief, request, f"read on queue {ORDER}")
     await ask(tokens("all:/blog/*", "claim,delete:/shop/*"), "modify", **move)
 
 

@@ -103,6 +103,7 @@ def _of_move(
     has_logs, is_child = gets_logs or facts.has_logs(row.id), owes_outcome(row.optional)
     is_linked = has_logs or is_child or key_of(row.optional) != "" or facts.has_dependents(row.id)
     stays = work_queue_of(destination) == work_queue_of(row.queue)
+    keeps_value = change.value is None or change.encoding == op.JOB_HEADER
     if stays or (_is_return(row, destination) and not change.err):
         # The requeue of a job that has ended removes the outcome from its value.
         may_be_rewritten = is_done_queue(row.queue) and row.kind != WORKFLOW
@@ -113,13 +114,11 @@ def _of_move(
         if is_linked or (row.kind and is_done_queue(destination)):
             yield CHANGE, row.queue
         # The state machine cannot look for a header, because the value may be on disk.
-        if has_logs or is_child or (change.value is None and _enters_app(row, destination, facts)):
+        if has_logs or is_child or (keeps_value and _enters_app(row, destination, facts)):
             yield from [(permission, destination) for permission in _TRUSTED]
         if gets_logs or (has_logs and row.kind == WORKFLOW):
             yield CHANGE, work_queue_of(destination)
-    keeps_data = (
-        change.value is None or (change.err is None and row.err) or row.optional or has_logs
-    )
+    keeps_data = keeps_value or (change.err is None and row.err) or row.optional or has_logs
     if keeps_data and not stays:
         yield READ if row.kind == WORKFLOW else READ | CLAIM, row.queue
 
