@@ -17,6 +17,7 @@ Source: RFC 7519; RFC 8725.
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -112,8 +113,14 @@ class SignedTokens:
         if verified is not None:
             self._cache[digest] = verified
             if len(self._cache) > MAX_TOKENS:
-                del self._cache[next(iter(self._cache))]
+                self._evict()
         return self.find(digest)
+
+    def _evict(self) -> None:
+        """Forget the oldest token of the account that has the most, because that ends the token's waits."""
+        accounts = [(token.url, str(token.claims["sub"])) for token in self._cache.values()]
+        ((largest, _),) = Counter(accounts).most_common(1)
+        del self._cache[list(self._cache)[accounts.index(largest)]]
 
     def check(self, secret: str) -> VerifiedToken | None:
         """Verify a token and return its contents. Return None if it is not from a configured provider.

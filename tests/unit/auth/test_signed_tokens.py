@@ -285,3 +285,16 @@ async def test_signed_token_cache_is_bounded(
     assert first is not None
     assert second is not None
     assert (store.find(first[0]), store.find(second[0])) == (None, second[1])
+
+
+async def test_signed_token_cache_keeps_token_beside_account_with_many(
+    provider: SignOn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The connections and waits of a forgotten token end."""
+    monkeypatch.setattr("raftq_cluster.auth.signed_tokens.MAX_TOKENS", 3)
+    store = await store_of(provider, tmp_path)
+    quiet = store.identify(provider.token(sub="quiet"))
+    assert quiet is not None
+    for number in range(4):
+        store.identify(provider.token(sub="greedy", jti=str(number)))
+    assert store.find(quiet[0]) == quiet[1]
