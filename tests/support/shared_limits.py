@@ -14,6 +14,7 @@ WITH_SHARE: Final = {
     "auth.issuer.MAX_EXCHANGES": "test_sign_in_queue_is_bounded_for_each_address",
     "auth.issuer.MAX_SIGN_INS": "test_sign_in_queue_is_bounded_for_each_address",
     "auth.issuer.MAX_SIGN_INS_PER_ADDRESS": "test_sign_in_queue_is_bounded_for_each_address",
+    "auth.signed_tokens.MAX_TOKENS": "test_signed_token_cache_keeps_token_beside_account_with_many",
     "backends.values.turns.MAX_LANE_BYTES": "test_flood_of_large_values_loads_few_before_that_of_another_prefix",
     "backends.uploads.MAX_WAITING_BYTES": "test_submit_gives_each_tenant_turns_and_share",
     "core.tables.docs.MAX_EMPTY_SETS": "test_quotas_keep_other_client_working_beside_greedy_one",
@@ -67,7 +68,6 @@ WITHOUT_SHARE: Final = {
 # Shared too, but an eviction costs only time.
 CACHES: Final = {
     "auth.policy_agent.MAX_CACHE_ENTRIES",
-    "auth.signed_tokens.MAX_TOKENS",
     "backends.task_pages.MAX_CACHED_LISTINGS",
     "core.tables.task_fields.MAX_SHARED",
     "dialects.attempts.MAX_SPENT_OWNERS",
@@ -169,6 +169,7 @@ _NOT_SHARED: Final = """
     service.jobs.rules MAX_CLAIMANT_BYTES
     service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
     service.names MAX_DOC_KEY_BYTES
+    service.protocol.large_values MAX_ITEMS
     service.protocol.long_replies MAX_ESTIMATE_BYTES
     service.protocol.task_logs MAX_RESULT_NESTING MAX_CHUNKS
     service.workflows.timelines MAX_ROWS MAX_VALUE_BYTES

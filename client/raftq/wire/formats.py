@@ -9,6 +9,7 @@ text. :func:`value_to_json` and :func:`value_from_json` convert between that tex
 import json
 import re
 from array import array
+from collections.abc import Iterator
 from functools import cache
 from itertools import accumulate
 from math import isfinite
@@ -33,6 +34,20 @@ _BRACKET_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _SLICE_BYTES: Final = 128 * 2**10
 _NO_BACKSLASH: Final = re.compile(rb"[^\\]")
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b'"[{]}'))
+_NO_ITEM_BYTES: Final = bytes(set(range(256)) - set(b'"[{,:'))
+# By the first byte of a MessagePack item: how many bytes follow it, and how many of those give a length to skip too.
+_MSGPACK_HEADS: Final = (
+    *[(0, 0)] * 0xA0,  # small integers, maps and arrays
+    *[(size, 0) for size in range(32)],  # short strings
+    *[(0, 0)] * 4,  # nil, an unused byte, booleans
+    *[(size, size) for size in (1, 2, 4)],  # bytes
+    *[(size + 1, size) for size in (1, 2, 4)],  # extensions
+    *[(size, 0) for size in (4, 8, 1, 2, 4, 8, 1, 2, 4, 8)],  # floats and integers
+    *[(size + 1, 0) for size in (1, 2, 4, 8, 16)],  # short extensions
+    *[(size, size) for size in (1, 2, 4)],  # strings
+    *[(size, 0) for size in (2, 4, 2, 4)],  # arrays and maps
+    *[(0, 0)] * 32,  # small negative integers
+)
 # Field name -> the name of its size limit, for the error about a text that is too long.
 _LIMITS: Final = {
     **dict.fromkeys(("queue", "queues", "pattern"), "max_queue_name_bytes"),
@@ -180,19 +195,43 @@ def check_nesting(text: bytes, max_depth: int) -> None:
         len(text) <= _SLICE_BYTES and text.count(b"[") + text.count(b"{") <= max_depth
     ):
         return
+    depth = 0
+    for steps in _outside_strings(text, _OTHER_BYTES):
+        if max(accumulate(array("b", steps), initial=depth)) > max_depth:
+            raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
+        depth += 2 * steps.count(1) - len(steps)
+
+
+def has_more_items(data: bytes, fmt: Format, limit: int) -> bool:
+    """Return whether a value has more than about ``limit`` scalars, keys, arrays and objects, without decoding it."""
+    if len(data) <= limit:
+        return False
+    if fmt == "json":
+        return sum(map(len, _outside_strings(data, _NO_ITEM_BYTES))) > limit
+    position = 0
+    for _ in range(limit):
+        size, length_size = _MSGPACK_HEADS[data[position]]
+        if length_size:
+            size += int.from_bytes(data[position + 1 : position + 1 + length_size])
+        position += 1 + size
+        if position >= len(data):
+            return False
+    return True
+
+
+def _outside_strings(text: bytes, dropped: bytes) -> Iterator[bytes]:
+    """Yield the bytes of a JSON text that are neither in strings nor in ``dropped``, with brackets as 1 and -1."""
     # No loop over bytes in Python, because a request can have millions of brackets. Slices let other threads run.
-    start = depth = quotes = 0
+    start = quotes = 0
     while start < len(text):
         unescaped = _NO_BACKSLASH.search(text, start + _SLICE_BYTES)  # never end within an escape
         end = len(text) if unescaped is None else unescaped.end()
         piece, start = text[start:end], end
         if b"\\" in piece:
             piece = piece.replace(b"\\\\", b"").replace(b'\\"', b"")
-        sections = piece.translate(_BRACKET_STEPS, _OTHER_BYTES).replace(b'""', b"").split(b'"')
-        steps = b"".join(sections[quotes % 2 :: 2])  # those outside strings
-        if max(accumulate(array("b", steps), initial=depth)) > max_depth:
-            raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
-        depth, quotes = depth + 2 * steps.count(1) - len(steps), quotes + len(sections) - 1
+        sections = piece.translate(_BRACKET_STEPS, dropped).replace(b'""', b"").split(b'"')
+        yield b"".join(sections[quotes % 2 :: 2])
+        quotes += len(sections) - 1
 
 
 def _check_json_compatible(value: Any) -> None:

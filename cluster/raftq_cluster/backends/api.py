@@ -57,6 +57,8 @@ class TaskPage(NamedTuple):
     filter: TaskFilter = (
         NO_FILTER  # the listing may miss a task that only begins to match meanwhile
     )
+    # Without a queue: the patterns of the queues whose tasks are listed. Other tasks do not affect where a page ends.
+    readable: tuple[str, ...] = ("*",)
 
 
 class TaskRows(NamedTuple):

@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import prefix_of
 from raftq_cluster.backends.api import BackendError, ReadRequest, TaskPage, TaskRows
@@ -25,6 +25,7 @@ from raftq_cluster.core.field_types import job_header_of
 from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.queries import Docs, Groups, QueueSettings, Tasks
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
@@ -36,8 +37,14 @@ CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps dele
 _BATCH_TASKS: Final = 500
 _seq: Final = attrgetter("seq")
 
-# The queue's name, the id of the awaited task or "", and the filter.
-_Listing: TypeAlias = tuple[str, str, TaskFilter]
+
+class _Listing(NamedTuple):
+    """The fields of a ``TaskPage`` that select the tasks of a cached listing."""
+
+    queue: str
+    after: str
+    filter: TaskFilter
+    readable: tuple[str, ...]
 
 
 class _Cursor(NamedTuple):
@@ -111,13 +118,13 @@ class TaskPages:
         cursor = _Cursor.parse(request.cursor)
         if cursor.moves != moves:
             cursor = _Cursor(moves=moves)
-        listing = (request.query.queue, request.after, request.filter)
+        listing = _Listing(request.query.queue, request.after, request.filter, request.readable)
         cached, is_bounded = self._cache.get(listing), request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
             # Searches that keep evicting each other would never end if each began again with a few steps.
             is_bounded = is_bounded and not cursor.start_index
             runs: list[_Run] = []
-            cached = _CachedListing(machine, machine.index, runs, _build(machine, *listing, runs))
+            cached = _CachedListing(machine, machine.index, runs, _build(machine, listing, runs))
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
         for step, _ in enumerate(cached.steps, 1):
@@ -173,13 +180,15 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
         await asyncio.sleep(0)
 
 
-def _build(
-    machine: Machine, name: str, awaited_id: str, wanted: TaskFilter, runs: list[_Run]
-) -> Iterator[None]:
-    """Add the tasks that wait for ``awaited_id``, or else those of the queue ``name``, to ``runs``. Yield between steps."""
+def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[None]:
+    """Add the tasks that wait for ``listing.after``, or else those of its queue, to ``runs``. Yield between steps."""
+    name, awaited_id, wanted, readable = listing
     if awaited_id:
-        followers = list(machine.links.dependents.get(awaited_id, {}).values())
-        yield from _select(followers, wanted, runs)
+        # The filter never sees the tasks of other queues, or the length of a page would reveal whether they match.
+        followers = machine.links.dependents.get(awaited_id, {}).values()
+        names = {task.queue.name for task in followers}
+        names = {name} if name else {it for it in names if _is_readable(it, readable)}
+        yield from _select([it for it in followers if it.queue.name in names], wanted, runs)
         return
     if (queue := machine.queues.get(name)) is None:
         return
@@ -280,4 +289,9 @@ def _matches(task: Task, page: TaskPage) -> bool:
         (not query.state or task.is_in_state(query.state))
         and (not query.claimant or (task.is_held() and task.work.claimant == query.claimant))
         and (not page.after or page.after in (task.shared.after or ()))
+        and (query.queue != "" or _is_readable(task.queue.name, page.readable))
     )
+
+
+def _is_readable(queue: str, patterns: Iterable[str]) -> bool:
+    return any(matches(pattern, queue) for pattern in patterns)

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import DecodeError, Raw, Struct, field, json
 
+from raftq.wire.formats import has_more_items
 from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import HEADER
 from raftq.wire.journal.entries import SignalWait, TimelineMap
@@ -245,7 +246,8 @@ def _header_in(text: bytes) -> _Header:
 
 def _json_field(text: bytes, name: str, details: Details) -> str:
     """Return JSON text for a column. If it is too long, return its start as a JSON string, and note that."""
-    if b"\\u" in text or b"\\/" in text:
+    # Millions of items would take seconds to decode, and most of them are cut off.
+    if (b"\\u" in text or b"\\/" in text) and not has_more_items(text, "json", MAX_FIELD_BYTES):
         text = _unescaped(text)
     if len(text) <= MAX_FIELD_BYTES:
         return text.decode(errors="replace")

@@ -12,7 +12,7 @@ Workers and clients believe these things, so a client that may only enqueue must
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
@@ -34,7 +34,11 @@ WORKER_FIELDS: Final = frozenset(
         "validated",
     )
 )
-_decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
+# These skip all other fields without using memory, because a value can have millions.
+_Job: Final[Any] = msgspec.defstruct("Job", [("header", Raw, Raw())], rename={"header": HEADER})
+_Header: Final[Any] = msgspec.defstruct("Header", [(name, Raw, Raw()) for name in WORKER_FIELDS])
+_decode_job: Final = msgspec.json.Decoder(_Job).decode
+_decode_header: Final = msgspec.json.Decoder(_Header).decode
 
 
 def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
@@ -62,8 +66,8 @@ def _has_fields(value: bytes, encoding: int) -> bool:
     if encoding != op.JSON or (b'"#"' not in value and b'"\\u0023"' not in value):
         return False
     try:
-        header = _decode_object(value).get(HEADER)
-        return header is not None and not WORKER_FIELDS.isdisjoint(_decode_object(header))
+        header = _decode_job(value).header
+        return bool(header) and any(msgspec.structs.astuple(_decode_header(header)))
     except msgspec.ValidationError:  # the value or its header is not an object
         return False
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

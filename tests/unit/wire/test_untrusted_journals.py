@@ -78,3 +78,22 @@ def test_valid_entries_encodes_meta_of_signals_and_replies() -> None:
     )
     (entry,) = valid_entries([text], 10)
     assert (entry.events[0].meta, entry.replies["1 a"].meta) == (Raw(b"[1]"), Raw(b"[2]"))
+
+
+_NAMES = [str(number) for number in range(100)]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"patches": _NAMES},
+        {"waiting": [_NAMES]},
+        {"decoded": {"start": dict.fromkeys(_NAMES)}},
+        {"in": [["seen", _NAMES]]},
+        {"in": [["failed", 1, {"classes": _NAMES, "text": ""}]]},
+    ],
+)
+def test_valid_entries_counts_names(fields):
+    """Decoded, short names take twelve times the memory of their text."""
+    texts = [json.encode({"t": 1, "out": [["step", "s", 0]]}), json.encode({"t": 1, **fields})]
+    assert [len(valid_entries(texts, limit)) for limit in (20, 200)] == [1, 2]

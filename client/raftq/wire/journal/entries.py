@@ -13,7 +13,7 @@ the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Sized
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final, Literal, TypeAlias
@@ -48,6 +48,7 @@ _MAX_NAME_CHARS: Final = 200  # of a worker or a signal, which many rows of a ti
 # An entry can begin waits again without naming them. So their output has a budget, to which each entry adds.
 _WAIT_BYTES: Final = 100  # without its names
 _WAIT_BYTES_PER_ENTRY: Final = 500
+_NAMES_PER_ITEM: Final = 4  # so many take about as much memory as an event
 
 Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue"]
 
@@ -433,19 +434,33 @@ def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[JournalE
     """Decode a journal that any client may have written. No function that reads the result raises for its content.
 
     The result ends before an entry that no worker could have written, because the later ones may refer to its commands.
-    It has at most ``max_items`` entries, events, commands and replies. Its values are ``Raw``, except for numbers.
+    It has at most ``max_items`` entries, events, commands and replies; the names in them count as a fraction of one.
+    Its values are ``Raw``, except for numbers.
     """
     entries, count = list[JournalEntry](), 0
     with suppress(msgspec.MsgspecError, RecursionError):
         for entry in map(decode_entry, texts):
             max_items -= 1 + len(entry.events) + len(entry.commands) + len(entry.cancelled)
-            max_items -= len(entry.replies)
+            max_items -= len(entry.replies) + _count_names(entry) // _NAMES_PER_ITEM
             if max_items < 0 or not _is_valid(entry, count):
                 break
             _encode_values(entry)
             entries.append(entry)
             count += len(entry.commands)
     return entries
+
+
+def _count_names(entry: JournalEntry) -> int:
+    """Return the total length of an entry's other lists and dicts that stay decoded."""
+    parts: list[Sized] = [entry.patches, entry.retired, entry.awaited, entry.emitted, entry.maps]
+    parts += [entry.read, entry.dropped, entry.held, entry.decoded, *entry.decoded.values()]
+    parts += (entry.waiting or [])[:MAX_NOTED_RECEIVES]
+    for event in entry.events:
+        if isinstance(event, Failed):
+            parts.append(event.error.classes)
+        elif isinstance(event, Seen | Asked | Redo):
+            parts += [it for it in msgspec.structs.astuple(event) if isinstance(it, list)]
+    return sum(map(len, parts))
 
 
 def _is_valid(entry: JournalEntry, count: int) -> bool:

@@ -11,7 +11,7 @@ from msgspec import Raw, Struct, defstruct
 from msgspec.structs import astuple
 
 from raftq.wire.documents import ModifyRequest
-from raftq.wire.formats import Format, MalformedError, decode
+from raftq.wire.formats import Format, MalformedError, decode, has_more_items
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.field_types import content_bytes
@@ -30,6 +30,8 @@ _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
 _COUNTED_PARTS: Final = 1_000  # of each list
+# Of what is decoded to Python objects: MessagePack, and the arguments of a start. One byte can become 70 in memory.
+MAX_ITEMS: Final = 2_000_000
 
 NO_ROOM: Final = NotDone(
     UNKNOWN,
@@ -49,7 +51,7 @@ async def decode_large(service: ServiceApi, body: bytes, type_: type[T], fmt: Fo
     """Decode a large request.
 
     Raises:
-        Refusal: ``bad_request``, ``invalid``; ``too_large``: too much of it is not values.
+        Refusal: ``bad_request``, ``invalid``; ``too_large``: too much of it is not values, or it has too many items.
     """
     run = partial(_decode, body, type_, fmt, service.limits.max_envelope_bytes)
     return await service.quotas.thread_scheduler.run(service.tenant, run)
@@ -58,14 +60,23 @@ async def decode_large(service: ServiceApi, body: bytes, type_: type[T], fmt: Fo
 def _decode(body: bytes, type_: type[T], fmt: Format, max_envelope_bytes: int) -> T:
     """Measure the values first, because millions of small items would take seconds and gigabytes to decode."""
     try:
-        if len(body) > max_envelope_bytes:
-            size_bytes = len(body) - _value_bytes(decode(body, _outline_type(), fmt))
-            if size_bytes > max_envelope_bytes:
+        if len(body) > min(max_envelope_bytes, MAX_ITEMS):
+            outline = decode(body, _outline_type(), fmt)
+            if (size_bytes := len(body) - _value_bytes(outline)) > max_envelope_bytes:
                 what = f"the request has {size_bytes} bytes besides its values"
                 raise over_limit("too_large", what, "max_envelope_bytes", max_envelope_bytes)
+            _check_items(body, outline, fmt)
         return decode(body, type_, fmt)
     except MalformedError as error:
         raise refusal_of_document(error) from None
+
+
+def _check_items(body: bytes, outline: Any, fmt: Format) -> None:
+    starts = [it for it in (outline, outline.start) if it is not None]
+    for data in [body] if fmt == "msgpack" else [bytes(it.arguments) for it in starts]:
+        if has_more_items(data, fmt, MAX_ITEMS):
+            what = "the values have too many items; send them as JSON, in a modification"
+            raise over_limit("too_large", what, "max_items", MAX_ITEMS)
 
 
 @cache

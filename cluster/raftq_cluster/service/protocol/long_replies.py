@@ -5,6 +5,7 @@ One iteration of the event loop handles a thousand rows, or a few hundred kiloby
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.tenants import Reservation
+from raftq_cluster.service.refusals import refusal_of
 
 Row = TypeVar("Row")
 Converted = TypeVar("Converted")
@@ -43,10 +45,34 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
 async def compute(
     client: ServiceApi, size_bytes: int, function: Callable[[], Converted]
 ) -> Converted:
-    """Call a pure function that decodes ``size_bytes`` of a client's data; in a thread, unless that is little."""
+    """Call a pure function that decodes ``size_bytes`` of a client's data; in a thread, unless that is little.
+
+    Raises:
+        Refusal: as :func:`holding`.
+    """
     if size_bytes <= QUICK_BYTES:
         return function()
-    return await client.quotas.thread_scheduler.run(client.tenant, function)
+    with holding(client, size_bytes):
+        return await client.quotas.thread_scheduler.run(client.tenant, function)
+
+
+@contextmanager
+def holding(client: ServiceApi, size_bytes: int) -> Iterator[None]:
+    """Count loaded values as an unread response while their request waits, unless they are small.
+
+    Raises:
+        Refusal: ``too_busy``: the client has used its quota of ``max_sending_bytes``.
+    """
+    quota = client.quotas.unread
+    unread = Reservation(quota, client.tenant)
+    if size_bytes > CHUNK_BYTES:
+        if not quota.has_capacity(client.tenant):
+            raise refusal_of(quota.refusal(client.tenant))
+        unread.set(size_bytes)
+    try:
+        yield
+    finally:
+        unread.release()
 
 
 async def convert_values(

@@ -36,7 +36,7 @@ from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
-from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute
+from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute, holding
 from raftq_cluster.service.protocol.task_logs import check_payload_nesting
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows import listing
@@ -167,11 +167,11 @@ class Store:
         if texts.size_bytes <= QUICK_BYTES:
             return await compute(self.client, other_bytes, partial(function, texts.decoded()))
         del texts  # many requests may wait
-        async with self.client.quotas.long_journals[self.client.tenant]:
-            whole = await self._texts(task, MAX_READ_BYTES)
-            return await compute(
-                self.client, whole.size_bytes + other_bytes, lambda: function(whole.decoded())
-            )
+        quotas, tenant = self.client.quotas, self.client.tenant
+        with holding(self.client, len(task.value or b"")):
+            async with quotas.long_journals[tenant]:
+                whole = await self._texts(task, MAX_READ_BYTES)
+                return await quotas.thread_scheduler.run(tenant, lambda: function(whole.decoded()))
 
     async def _texts(self, task: wire.Task, max_bytes: int) -> _Texts:
         """Read pages of a journal until they exceed ``max_bytes``. The inbox comes last, so no signal is in both."""
