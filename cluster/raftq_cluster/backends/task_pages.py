@@ -186,9 +186,9 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
     if awaited_id:
         # The filter never sees the tasks of other queues, or the length of a page would reveal whether they match.
         followers = machine.links.dependents.get(awaited_id, {}).values()
-        names = {task.queue.name for task in followers}
-        names = {name} if name else {it for it in names if _is_readable(it, readable)}
-        yield from _select([it for it in followers if it.queue.name in names], wanted, runs)
+        queues = {task.queue.name for task in followers}
+        queues = {name} if name else {it for it in queues if _is_readable(it, readable)}
+        yield from _select([it for it in followers if it.queue.name in queues], wanted, runs)
         return
     if (queue := machine.queues.get(name)) is None:
         return
