@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from msgspec import Raw, Struct, defstruct
+from msgspec import UNSET, Raw, Struct, UnsetType, defstruct, field
 from msgspec.structs import astuple
 
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.formats import Format, MalformedError, decode, has_more_items
 from raftq.wire.sizes import LARGE_BYTES
+from raftq.wire.workflows import SignalWorkflowRequest, StartWorkflowRequest, WorkflowStart
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
@@ -30,7 +31,7 @@ _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
 _COUNTED_PARTS: Final = 1_000  # of each list
-# Of what is decoded to Python objects: MessagePack, and the arguments of a start. One byte can become 70 in memory.
+# Of what can become Python objects: MessagePack, and the arguments of a start. One byte can become 70 in memory.
 MAX_ITEMS: Final = 2_000_000
 
 NO_ROOM: Final = NotDone(
@@ -38,6 +39,25 @@ NO_ROOM: Final = NotDone(
     "too many responses have not been read yet (max_sending_bytes): retry the claim with its idempotency key",
 )
 """Replaces a large claim of a tenant whose quota is used up, because a reply that waits would hold its values in memory."""
+
+
+class _Start(WorkflowStart):
+    arguments: dict[str, Raw] = field(default_factory=dict)
+
+
+class _StartRequest(StartWorkflowRequest, kw_only=True):
+    arguments: dict[str, Raw] = field(default_factory=dict)
+
+
+class _SignalRequest(SignalWorkflowRequest, kw_only=True):
+    start: _Start | UnsetType = UNSET
+
+
+# For JSON, the types that leave a workflow's arguments undecoded. Decoding 8 MB of rows holds the GIL for over a second.
+_WITH_RAW_ARGUMENTS: Final[dict[type, Any]] = {
+    StartWorkflowRequest: _StartRequest,
+    SignalWorkflowRequest: _SignalRequest,
+}
 
 
 class _Builder(NamedTuple):
@@ -66,6 +86,8 @@ def _decode(body: bytes, type_: type[T], fmt: Format, max_envelope_bytes: int) -
                 what = f"the request has {size_bytes} bytes besides its values"
                 raise over_limit("too_large", what, "max_envelope_bytes", max_envelope_bytes)
             _check_items(body, outline, fmt)
+        if fmt == "json":
+            type_ = _WITH_RAW_ARGUMENTS.get(type_, type_)
         return decode(body, type_, fmt)
     except MalformedError as error:
         raise refusal_of_document(error) from None
@@ -93,7 +115,7 @@ def _outline_type() -> Any:
 
 def _value_bytes(outline: Struct | Raw | None) -> int:
     if isinstance(outline, Struct):
-        return sum([_value_bytes(field) for field in astuple(outline) if field is not None])
+        return sum([_value_bytes(it) for it in astuple(outline) if it is not None])
     return len(outline or b"")
 
 

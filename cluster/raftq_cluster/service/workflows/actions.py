@@ -36,6 +36,7 @@ from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.jobs import fields_of
 from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute, holding
 from raftq_cluster.service.protocol.task_logs import check_payload_nesting
 from raftq_cluster.service.refusals import Refusal, refusal_of
@@ -239,11 +240,11 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format)
 
 
 def _insert_of(start: api.WorkflowStart, workflow: str, key: str) -> wire.Insert:
-    header = start.arguments.get(HEADER, {})
-    if not (isinstance(header, dict) and header.keys() <= _START_HEADER):
-        raise Refusal("invalid", "# is not the name of an argument", field="arguments")
     value = _json(start.arguments, "arguments")
     check_payload_nesting(bytes(value), "arguments")
+    header = json.encode(start.arguments.get(HEADER, {}))  # a large request has it undecoded
+    if not (header.startswith(b"{") and fields_of(header).keys() <= _START_HEADER):
+        raise Refusal("invalid", "# is not the name of an argument", field="arguments")
     return wire.Insert(
         queue=workflow,
         value=value,
