@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftq.wire.jobs import JobCounts
     from raftq.wire.membership import ClusterReply
     from raftq.wire.verification import VerifyReply
+    from raftq.wire.workflows import WorkflowReport
 
 Document: TypeAlias = dict[str, Any]
 
@@ -56,7 +57,7 @@ def task_document(task: "Task", *, with_value: bool = True) -> Document:
     return {name: field for name, field in document.items() if field or name not in optional}
 
 
-def value_preview(task: "Task") -> str:
+def value_preview(task: "Task | WorkflowReport") -> str:
     """Return the size and the beginning of a value that a listing has left out."""
     return f"({task.value_size:,} bytes) {task.value_start}…"
 

@@ -5,7 +5,7 @@ from typing import Final
 DEFAULT_VALUE_BYTES: Final = 16 * 2**20  # the default of the setting ``max_value_bytes``
 MAX_VALUE_BYTES: Final = 32 * 2**20  # its maximum
 ANY_VALUE_BYTES: Final = 2**31  # as ``max_value_bytes`` of a read: no value is left out
-# The CLI's lists show only the size and the beginning of a larger value.
+# The CLI's lists, and all lists of workflows, show only the size and the beginning of a larger value.
 LISTED_BYTES: Final = 256 * 2**10
 # What a request can have besides the values of its tasks and docs. No node needs to be asked about a smaller one.
 MAX_ENVELOPE_BYTES: Final = 4 * 2**20

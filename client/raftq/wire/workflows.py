@@ -184,6 +184,9 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
 
     ``ended`` is when it last changed, if it has finished, failed or was cancelled. ``archived`` says that only the job
     history has it: it can no longer be requeued or forked, and large arguments and results are omitted.
+
+    A list omits arguments, and a result with its ``progress`` and ``successor``, above 256 KiB. Then ``value_size`` has the
+    bytes of both, and ``value_start`` the beginning of the arguments' JSON.
     """
 
     id: str
@@ -212,6 +215,8 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     successor: str = ""
     requeue_refusal: str = ""
     truncated: bool = False
+    value_size: int = 0
+    value_start: str = ""
 
 
 class WorkflowsReply(TopLevelReply, kw_only=True):

@@ -101,6 +101,12 @@ class TaskRow(NamedTuple):
         """The size of the value with ``job_header``, which can have a large result."""
         return len(self.value) + len(job_header_of(self.optional))
 
+    def without_large_values(self, max_bytes: int) -> "TaskRow":
+        """Return the row without its value if that is above ``max_bytes``, and likewise for ``job_header``."""
+        value = self.value if len(self.value) <= max_bytes else b""
+        has_large_header = len(job_header_of(self.optional)) > max_bytes
+        return (self.without_value() if has_large_header else self)._replace(value=value)
+
     def without_value(self) -> "TaskRow":
         """Return the row for a caller that does not need the value, so that the backend loads nothing."""
         if job_header_of(self.optional):

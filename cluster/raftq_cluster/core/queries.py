@@ -110,7 +110,8 @@ class Workflows(NamedTuple):
     An empty filter matches all. ``state`` is a ``JobState``. With ``status_part``, only workflows match that are delayed
     and may wait for a signal, and whose status contains these bytes.
     Result: ``list[tuple[TaskRow, bytes]]``, up to ``limit`` tasks with their statuses, the newest first. The list also
-    ends with the task at which values and statuses reach ``max_bytes``.
+    ends with the task at which values and statuses reach ``max_bytes``. ``max_value_bytes`` is as in ``Tasks``, and
+    larger values do not count.
     """
 
     functions: tuple[str, ...]
@@ -122,6 +123,7 @@ class Workflows(NamedTuple):
     status_part: bytes = b""
     max_bytes: int = MAX_PAGE_BYTES
     top_level: bool = False  # only those without a parent
+    max_value_bytes: int = ANY_SIZE
 
 
 class Groups(NamedTuple):

@@ -105,3 +105,21 @@ def test_views_hide_internal_queues(family):
     assert len(run("queues", "--all", "-o", "id").out.split()) == 4
     assert run("queues", "--exact", "/shop/schedules", "-o", "id").out == "/shop/schedules\n"
     assert "gc=0" not in run("top", "--count", "1").out
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["workflows /shop/order", "jobs /shop --state waiting", "task list /shop/order --values"],
+)
+def test_list_shows_size_and_beginning_of_large_arguments(command):
+    shop = raftq.App("/shop")
+
+    @shop.workflow(name="order")
+    def large(_flow, at: str) -> None: ...
+
+    with InMemoryApp(shop) as jobs:
+        shop.client.configure(large.queue, paused=True)
+        large.enqueue("x" * 300_000)
+        out = invoke(Opened(jobs.queue), *command.split(), "-o", "wide").out
+    assert '(300,009 bytes) {"at":"xxx' in out
+    assert len(out) < 2_000

@@ -143,3 +143,12 @@ def test_swap_value_moves_a_job_header_to_disk_and_back(table: TaskTable) -> Non
     stored_values.swap_value(machine, holder, stored, header)
     assert task_data(table.task("a")) == b'{"text":"long","#":%b}' % header
     assert (machine.stored_bytes, table.task("a").version) == (0, row.version)
+
+
+def test_without_large_values_drops_the_arguments_and_the_job_header_separately(
+    table: TaskTable,
+) -> None:
+    row = table.change(
+        table.insert("/q", value=b"arguments"), value=b"header", encoding=op.JOB_HEADER
+    )
+    assert [row.without_large_values(it).value_bytes for it in (9, 6, 5)] == [15, 6, 0]

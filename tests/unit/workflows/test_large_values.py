@@ -1,12 +1,9 @@
 """Jobs and workflows with large arguments and results, and with ones that are too large."""
 
-import asyncio
-
 import pytest
 
 import raftq
 from raftq.wire.formats import encode
-from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.service.limits import Limits
 
 LIMIT = 600_000
@@ -167,16 +164,21 @@ def test_fork_of_workflow_whose_arguments_and_result_exceed_the_limit_together(a
     assert fork.result(0) == handle.result(0) == LARGE
 
 
-def test_page_of_workflows_ends_when_their_results_are_large(app, jobs):
+def test_list_of_workflows_has_size_and_beginning_instead_of_large_values(app, jobs):
     @app.workflow
-    def report(_flow) -> str:
-        return LARGE
+    def report(_flow, text: str, is_large: bool) -> str:
+        return LARGE if is_large else "small"
 
-    for _ in range(4):
-        report.enqueue()
-    jobs.advance()
-    _, page = asyncio.run(jobs.queue._node.call("workflows", WorkflowsRequest()))
-    assert (len(page.workflows), len(app.client.workflows())) == (3, 4)
+    for text, is_large in (("a", False), ("b", True), (LARGE, False)):
+        report.enqueue(text, is_large)
+        jobs.advance("1s")
+    large_text, large_result, small = app.client.workflows()
+    assert (small.arguments["text"], small.result, small.value_size) == ("a", "small", 0)
+    assert (large_result.arguments["text"], large_result.result) == ("b", None)
+    assert (large_text.arguments, large_text.result) == ({}, "small")
+    assert min(large_text.value_size, large_result.value_size) > len(LARGE)
+    assert large_text.value_start.startswith(f'{{"text":"{LARGE[:20]}')
+    assert app.client.workflows(id=large_result.id)[0].result == LARGE
 
 
 def test_schedule_runs_while_other_jobs_of_its_function_are_large(app, jobs, traffic, log):

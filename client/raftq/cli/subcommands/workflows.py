@@ -6,7 +6,7 @@ import click
 
 from raftq.cli.columns import Column, TableLayout, truncate, value_text
 from raftq.cli.commands import Subcommand
-from raftq.cli.documents import Document, document_of
+from raftq.cli.documents import Document, document_of, value_preview
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, spelled_path
 from raftq.cli.subcommands.history import say_what_is_missing
@@ -25,7 +25,8 @@ def _column(name: str, header: str = "", **options: Any) -> Column:
 
 
 def _arguments(workflow: Any, _now_ms: int) -> str:
-    return truncate(value_text(workflow.arguments), _MAX_ARGUMENT_CHARS)
+    text = value_preview(workflow) if workflow.value_size else value_text(workflow.arguments)
+    return truncate(printable(text), _MAX_ARGUMENT_CHARS)
 
 
 def _document(workflow: Any) -> Document:

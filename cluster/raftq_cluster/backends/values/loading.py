@@ -25,7 +25,7 @@ from raftq_cluster.backends.values.source import Loaded, ValueSource
 from raftq_cluster.backends.values.turns import Turns
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core.outcomes import Outcome, ValueRow
-from raftq_cluster.core.queries import Tasks
+from raftq_cluster.core.queries import Tasks, Workflows
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.task_logs import describe_value
@@ -106,7 +106,7 @@ class ValueLoader:
     # --- reads ----------------------------------------------------------------------------------
 
     async def query(self, request: ReadRequest, answer: Awaitable[Any]) -> Any:
-        """Await the result of a query, and return it with its values, except those above ``Tasks.max_value_bytes``.
+        """Await the result of a query, and return it with its values, except those above its ``max_value_bytes``.
 
         Raises:
             BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
@@ -116,7 +116,7 @@ class ValueLoader:
             result = await answer
             wanted = references.in_result(result) if self._reader.has_references() else []
             query = request.query if isinstance(request, TaskPage) else request
-            if isinstance(query, Tasks):
+            if isinstance(query, Tasks | Workflows):
                 wanted = [one for one in wanted if len(one[1]) <= query.max_value_bytes]
             if not wanted:
                 return result

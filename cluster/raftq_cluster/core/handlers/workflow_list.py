@@ -59,8 +59,13 @@ def workflows(
             if scanned >= MAX_SCANNED:
                 scanned = 0
                 yield
-    sizes = accumulate([row.value_bytes + len(status) for row, status in rows], initial=0)
+    sizes = accumulate([listed_bytes(query, *row) for row in rows], initial=0)
     return rows[: bisect_left(list(sizes), query.max_bytes)]
+
+
+def listed_bytes(query: queries.Workflows, row: TaskRow, status: bytes) -> int:
+    """Return what a workflow counts toward ``max_bytes``."""
+    return row.without_large_values(query.max_value_bytes).value_bytes + len(status)
 
 
 def _position_of_row(row: tuple[TaskRow, bytes]) -> tuple[int, str]:

@@ -121,3 +121,5 @@ export function placeOf(name) {
   const { host, process, release } = parseWorker(name)
   return process ? `process ${process} on ${host}${release ? `, release ${release}` : ''}` : host
 }
+
+export const argumentsPreview = (workflow) => valuePreview(workflow.value_size ? workflow : { value: workflow.arguments })

@@ -1,6 +1,6 @@
 // Signals: the dialog that sends one, and the list of those that a workflow has got.
 import { html } from './html.js'
-import { line, shellQuote, valuePreview } from './format.js'
+import { argumentsPreview, line, shellQuote } from './format.js'
 import { state } from './icons.js'
 import { button, details, section, table } from './components.js'
 import { checkValue, field, openDialog, valueField, valueOf } from './dialog.js'
@@ -62,7 +62,7 @@ function prompt(workflow, name, command, { value, by, reason }) {
       ${details({
         Status: statusOf(workflow),
         Progress: progressOf(workflow),
-        Arguments: html`<code>${valuePreview({ value: workflow.arguments })}</code>`,
+        Arguments: html`<code>${argumentsPreview(workflow)}</code>`,
         'Expected type': type ? html`<code>${type.name}</code>` : 'any',
       })}
       ${type?.schema && html`<details><summary class="note">JSON Schema</summary>

@@ -1,6 +1,6 @@
 // The list of live and ended workflows, and what every page shows of one: its status and its progress.
 import { html } from './html.js'
-import { argumentsOf, formatElapsed, formatTime, valuePreview } from './format.js'
+import { argumentsOf, argumentsPreview, formatElapsed, formatTime } from './format.js'
 import { queue as queueName, state } from './icons.js'
 import { table } from './components.js'
 import { get } from './api.js'
@@ -60,7 +60,7 @@ export const workflowTable = (workflows, buttonsOf) => table('workflows cards', 
     <td class="fill">${statusOf(workflow)}
       ${!workflow.ended && progressLine(workflow) && html`<p class="note">${progressLine(workflow)}</p>`}
       ${buttonsOf && workflow.waits?.signals?.length > 0 && html`<div class="actions above">${buttonsOf(workflow)}</div>`}</td>
-    <td class="wide optional clip arguments"><code>${valuePreview({ value: workflow.arguments })}</code></td>
+    <td class="wide optional clip arguments"><code>${argumentsPreview(workflow)}</code></td>
     <td class="n corner">${formatTime(workflow.created, now())}</td>
     <td class="n wide ${!workflow.ended && 'none'}">${formatElapsed((workflow.ended || now()) - workflow.created)}</td>
   </tr>`))

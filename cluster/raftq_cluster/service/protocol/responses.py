@@ -92,12 +92,16 @@ def task_document(
 
 def add_preview(task: wire.Task, row: TaskRow, max_bytes: int) -> None:
     """Add the size and the beginning of a value that a read leaves out, and the headers up to ``max_bytes``."""
-    value, headers = row.value, headers_of(row.optional)
+    headers = headers_of(row.optional)
     if 0 < len(headers) <= max_bytes:
         task.headers = decode_headers(headers)
-    start = value.start if isinstance(value, Stored) else start_of(value)
-    task.value_size = row.value_bytes
-    task.value_start = start.decode(errors="ignore") if start and row.encoding != BYTES else UNSET
+    task.value_size, task.value_start = row.value_bytes, value_start(row) or UNSET
+
+
+def value_start(row: TaskRow) -> str:
+    """Return the beginning of a JSON value, even if it is on disk."""
+    start = row.value.start if isinstance(row.value, Stored) else start_of(row.value)
+    return start.decode(errors="ignore") if row.encoding != BYTES else ""
 
 
 async def logs_document(client: ServiceApi, logs: LogsRead, fmt: Format) -> task_logs.LogsReply:

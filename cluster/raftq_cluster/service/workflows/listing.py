@@ -6,20 +6,23 @@ history by then. The store also has the last word, because a workflow that has a
 """
 
 from collections.abc import Sequence
+from itertools import starmap
 from sys import maxsize
 from typing import Final, TypeAlias
 
 from msgspec import UNSET, json
 
 from raftq.wire.formats import Format
+from raftq.wire.sizes import LISTED_BYTES
 from raftq.wire.workflows import ANY_SIGNAL, WorkflowReport, WorkflowsReply, WorkflowsRequest
 from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.handlers.workflow_list import listed_bytes
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.jobs import ENDED_STATES
 from raftq_cluster.service.protocol.long_replies import compute
-from raftq_cluster.service.protocol.responses import task_document
+from raftq_cluster.service.protocol.responses import task_document, value_start
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.workflows.rules import (
     archived_document,
@@ -109,20 +112,27 @@ async def _stored(
         request.key_prefix,
         b"" if not signal else b"{" if signal == ANY_SIGNAL else json.encode(signal),
         top_level=request.top_level,
+        max_value_bytes=LISTED_BYTES,
     )
     rows: list[tuple[TaskRow, bytes]] = (await node.read(query, stale=True)).value
-    size_bytes = sum(row.value_bytes + len(status) for row, status in rows)
+    size_bytes = sum(listed_bytes(query, *row) for row in rows)
     is_cut = size_bytes >= query.max_bytes
     last = (
         _position_of(rows[: request.limit][-1][0]) if is_cut or len(rows) > request.limit else None
     )
     now_ms: int = (await node.read(queries.Time(), stale=True)).value
 
-    def document_of(row: tuple[TaskRow, bytes]) -> WorkflowReport:
-        task = task_document(row[0], "json", with_value=True, now_ms=now_ms)
-        return for_format(workflow_document(task, waits_of(row[1]), now_ms), fmt)
+    def document_of(row: TaskRow, status: bytes) -> WorkflowReport:
+        small = row.without_large_values(LISTED_BYTES)
+        shown = small._replace(value=small.value or b"{}")  # which can take the job's header
+        task = task_document(shown, "json", with_value=True, now_ms=now_ms)
+        workflow = workflow_document(task, waits_of(status), now_ms)
+        if small.value_bytes < row.value_bytes:
+            workflow.value_size, workflow.value_start = row.value_bytes, value_start(row)
+        return for_format(workflow, fmt)
 
-    found = await compute(node, size_bytes, lambda: list(map(document_of, rows[: request.limit])))
+    documents = starmap(document_of, rows[: request.limit])
+    found = await compute(node, size_bytes, lambda: list(documents))
     return _reply([it for it in found if not signal or _awaits(it, signal)], last)
 
 
