@@ -348,7 +348,7 @@ class Job(MigrationHints, Generic[R_co]):
     async def _requeue(self, client: AsyncClient) -> None:
         """Run a failed, cancelled or finished job again, with its failure count reset to 0.
 
-        A job that is running, or waiting for its first run, is not changed.
+        A scheduled job becomes due now. One that is running, waiting or blocked is not changed.
 
         Raises:
             JobNotFound: the job was deleted after it had finished.

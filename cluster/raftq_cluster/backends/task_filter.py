@@ -5,6 +5,7 @@ text in several ways, so the search tries those of the common encoders.
 """
 
 import json
+import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -27,6 +28,7 @@ _HEADER_NAME: Final = f'"{HEADER}"'.encode()
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _RESPELLINGS: Final[tuple[Callable[[str], str], ...]] = (
     lambda text: json.dumps(text, ensure_ascii=False)[1:-1],  # within a string
+    lambda text: re.sub(r"(\w)=", r'\1":', re.sub(r", (?=\w+=)", ',"', text)),  # as in lists
     lambda text: text.replace('": ', '":').replace(", ", ","),  # as printed, but stored compactly
     lambda text: "".join([it if it.isascii() else json.dumps(it)[1:-1] for it in text]),  # Python
     lambda text: text.replace("/", "\\/"),  # PHP

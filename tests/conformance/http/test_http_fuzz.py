@@ -155,11 +155,15 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: PLR0911 - o
         case "/v1/docs":
             return "known_version" in fields or "wait_ms" in given
         case "/v1/tasks":
-            return "key" in given and bool(given & {"id", "after", "cursor"})
+            return ("key" in given and bool(given & {"id", "after", "cursor"})) or bool(
+                given & {"id", "key"} and given & {"group", "err", "error", "origin", "text"}
+            )
+        case "/v1/move-tasks":
+            return fields.get("queue") == fields.get("to")
         case "/v1/history/delete":
             return not given & {"queue", "id", "key", "text"}
         case "/v1/workflows" if given & {"id", "key"}:
-            of_list = {"state", "group", "key_prefix", "signal", "cursor"}
+            of_list = {"state", "group", "key_prefix", "signal", "top_level", "cursor"}
             return not names_one_workflow or bool(given & of_list)
         case "/v1/workflows/fork" | "/v1/workflows/signal":
             return not names_one_workflow
@@ -186,7 +190,7 @@ def has_invalid_job_filter(path: str, given: set[str]) -> bool:
     if path not in ("/v1/cancel", "/v1/requeue"):
         return path == "/v1/jobs" and given >= {"queue", "path"}
     if given & {"ids", "key"}:
-        has_filter = bool(given & {"path", "state", "group", "err", "error", "cursor"})
+        has_filter = bool(given & {"path", "state", "group", "err", "error", "origin", "cursor"})
         return has_filter or ("key" in given and given & {"ids", "queue"} != {"queue"})
     return len(given & {"queue", "path"}) != 1 or "state" in given
 

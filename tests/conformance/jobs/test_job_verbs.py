@@ -306,6 +306,7 @@ async def test_jobs_finds_text_in_any_spelling_and_in_large_values(shop, monkeyp
     ]
     await call(shop.service, VERBS["modify"], wire.ModifyRequest(inserts=inserts), "json")
     assert await found_ids(shop, text='"to": "zoë/<A>"') == list(values)[:5]
+    assert await found_ids(shop, text='x", to="ada"') == ["other"]  # as lists show arguments
     assert await found_ids(shop, text='a "b"\n') == ["header"]
     assert await found_ids(shop, text="KEY-ph") == await found_ids(shop, text="php") == ["php"]
 

@@ -237,8 +237,10 @@ async def fill(node: Any, place: str) -> None:
 
 @pytest.mark.parametrize(("store", "protocol", "verb", "rule"), RULES, indirect=["store"])
 async def test_verb_enforces_its_permission_rule(
-    tmp_path: Path, protocol: str, verb: str, rule: Rule
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, verb: str, rule: Rule
 ) -> None:
+    # So that one page has the events of all places.
+    monkeypatch.setattr("raftq_cluster.service.events.view.SCAN_BYTES", 2**20)
     serving, how, _, _ = PROTOCOLS[protocol]
     tokens = Tokens(tmp_path, other=["all:*"])
     is_quiet = any(not requirement.is_told for requirement in rule.requirements)

@@ -68,6 +68,7 @@ async def test_example_runs_jobs_and_signals_python_workflow(
     assert printed == "label-6.pdf\nshipped with label-7.pdf\n"
 
 
+@pytest.mark.usefixtures("low_value_limit")
 async def test_example_client_survives_lost_responses_failures_and_cancellation() -> None:
     async with node_url() as url, AsyncClient(url) as client:
         await client.configure("/t/job", min_lease="10m")

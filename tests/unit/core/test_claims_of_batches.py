@@ -208,3 +208,9 @@ def test_snapshot_in_progress_has_members_as_they_were() -> None:
     snapshot = table.machine.snapshot()
     assert batches(table) == ["1 2 3"]
     assert [record for chunk in snapshot for record in chunk] == expected
+
+
+def test_batch_of_several_groups_keeps_its_slot_when_one_group_has_ended() -> None:
+    table = filled("a1 b1 b2 a2 a3 a4", max_running=1)
+    table.delete(next(row for row in take(table) if row.group == "b"))
+    assert (batches(table), table.stats("/q").running) == ([], 1)

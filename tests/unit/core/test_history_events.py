@@ -6,6 +6,7 @@ from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.queue_settings import MAX_HISTORY_MS
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.queries import Docs
@@ -116,3 +117,11 @@ def test_only_the_event_that_ends_a_workflow_has_its_journal() -> None:
     journals = {event.before.id: event.journal for event in found}
     assert journals["b"] is None
     assert [record.value for record in records_of(journals["a"])] == [b"7"]
+
+
+def test_task_with_the_header_of_a_bulk_run_has_no_events() -> None:
+    machine, optional = running(), with_fields((), headers=b'{"raftq-history":"off"}')
+    inserts = [op.Insert("q", "bulk", optional=optional), op.Insert("q", "plain")]
+    deletes = [op.Delete(it.id, 0) for it in inserts]
+    operations = MODIFY._replace(inserts=inserts), MODIFY._replace(deletes=deletes)
+    assert len(events_of(machine, 20, *operations)) == 1

@@ -87,3 +87,10 @@ def test_workflows_filters_by_state_key_and_status():
     table.pass_ms(9)
     assert ids_of(table, query._replace(status_part=b"paid")) == []
     assert ids_of(table, query._replace(state="waiting")) == ["b", "a"]
+
+
+def test_workflows_can_leave_out_children():
+    table = table_with(["parent"])
+    child = op.Insert("/a/f", "child", kind=WORKFLOW, options=op.InsertOptions(parent="parent"))
+    table.do(modify(inserts=[child]))
+    assert ids_of(table, queries.Workflows(("/a/f",), FIRST, 9, top_level=True)) == ["parent"]

@@ -106,9 +106,10 @@ def status_of(status: Raw | UnsetType, path: str, fmt: Format) -> bytes | None:
 
 def job_header_of(header: Raw, path: str, limits: Limits, fmt: Format) -> bytes:
     """Return the ``job_header`` of the change at ``path`` as JSON. Raises as :func:`log_parts_of`."""
-    text = _json_of(header, fmt, f"{path}.job_header")
+    text = _json_of(header, fmt, field := f"{path}.job_header")
     if len(text) > limits.max_value_bytes + RESULT_MARGIN_BYTES:
-        _check_size(text, "max_value_bytes", limits.max_value_bytes, f"{path}.job_header")
+        what = f"the job's result and header have {len(text)} bytes as JSON"
+        raise over_limit("too_large", what, "max_value_bytes", limits.max_value_bytes, field)
     return text
 
 
