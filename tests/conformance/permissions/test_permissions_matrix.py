@@ -240,7 +240,7 @@ async def test_verb_enforces_its_permission_rule(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, verb: str, rule: Rule
 ) -> None:
     # So that one page has the events of all places.
-    monkeypatch.setattr("raftq_cluster.service.events.view.SCAN_BYTES", 2**20)
+    monkeypatch.setattr("raftq_cluster.service.events.window.MIN_BATCH", 1_000)
     serving, how, _, _ = PROTOCOLS[protocol]
     tokens = Tokens(tmp_path, other=["all:*"])
     is_quiet = any(not requirement.is_told for requirement in rule.requirements)
