@@ -194,7 +194,7 @@ def repair_bad_deploy(product: Product) -> dict[str, tuple[str, str]]:
             key = next(iter(documents)).removeprefix("/").replace("/documents", "")
             product.run("raftq.cli", "send", "/ingest/ingest", "review", "true", "--task-key", key)
             until(
-                lambda key=key: "flow.patched" in product.run("raftq.cli", "get", key).stdout,
+                lambda: "flow.patched" in product.run("raftq.cli", "check").stdout,
                 "raftq advises the repair",
             )
     for path in list(documents)[1:]:
