@@ -221,6 +221,8 @@ class Deployment:
         self.promoted_s = time.monotonic()
         self._hosts.reverse()
         await self._add_standby()
+        # PostgreSQL commits nothing until its new synchronous standby is copied, which can take longer than the limit.
+        self.promoted_s = max(self.promoted_s, time.monotonic() - PROMOTION_S / 2)
 
     async def lose_primary(self, chance: Random) -> None:
         _silence(self._hosts[0].direct)  # until ``recover`` has seen the writes
