@@ -38,6 +38,9 @@ from tests.workloads.text import V1Text
 
 RECOVERY_S: Final = 90.0  # from the end of a fault until the standby streams and every node writes
 PROMOTION_S: Final = 10.0  # from a promotion until every node writes
+_TERMINATE_S: Final = (
+    2.0  # no node can commit meanwhile, so it must end before an enqueue times out
+)
 # The faults that an application must not notice. During the others, calls may fail until every node writes again.
 HIDDEN: Final = frozenset(
     {"cut_connections", "terminate", "restart_pooler", "isolate_node", "kill_node"}
@@ -190,7 +193,8 @@ class Deployment:
         self._hang_up()  # TCP keepalive would end PgBouncer's connections, but much later
 
     async def terminate(self, chance: Random) -> None:
-        for _ in range(30):
+        until_s = time.monotonic() + _TERMINATE_S
+        while time.monotonic() < until_s:
             await _query(self.primary, _TERMINATE)
             await asyncio.sleep(0.1 * chance.random())
 
