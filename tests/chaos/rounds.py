@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+import raftq
 from tests.chaos import records
 from tests.chaos.aftermath import Aftermath
 from tests.chaos.application import Application
@@ -22,6 +23,7 @@ from tests.chaos.load import BROKEN_S, Load
 from tests.chaos.options import FAULT_GROUPS
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import HARNESS_ERROR
+from tests.workloads.kinds import LIMITED
 
 FINISH_S: Final = 120.0  # for what a fault has begun, a change of members say
 BETWEEN_S: Final = 2.5  # two faults that come one at a time: all is well again
@@ -152,6 +154,9 @@ class Round:
             counts["state comparisons"] = 1
         await self._load.check()
         self._sum_up()
+        if not self.result.broken:  # the large values that rounds leave would fill the small disks
+            async with raftq.AsyncClient(self._cluster.text_url(), timeout=FINISH_S) as client:
+                await client.delete_tasks(self._load.prefix + LIMITED)
 
     async def _end(self, strikes: Sequence[asyncio.Task[None]]) -> None:
         """Faults come to their end, as they do once everything is healed."""
