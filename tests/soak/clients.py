@@ -217,7 +217,6 @@ class Clients:
         except raftq.JobFailed as error:
             outcome = POISON if POISON in str(error) else str(error)
             await request("delete", partial(self._delete, handle.id))
-            await request("delete", partial(self.client.delete_tasks, "/shop/embed/err"))
         digests = [digest_of(page) for page in pages_of(text.upper())]
         if outcome != (POISON if is_poison else digests + [tenant] * CLASSIFICATIONS):
             kind = "wrong batch" if isinstance(outcome, str) else "wrong document"

@@ -222,7 +222,7 @@ def test_every_healthy_document_is_complete(product: Product) -> None:
     rows = product.query("SELECT tenant, text, vectors FROM document")
     assert sorted(row[:2] for row in rows) == sorted(healthy)
     assert all(json.loads(vectors) == vectors_of(text) for _, text, vectors in rows)
-    assert product.count("/ingest/embed/err") == len(poison)
+    assert product.count("/ingest/ingest/err") == len(poison)
     product.check_partner()
 
 
