@@ -16,6 +16,14 @@ def client(queue):
         yield client
 
 
+@pytest.fixture(autouse=True)
+def _handle_ctrl_c():
+    """A shell's background job ignores it."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, previous)
+
+
 @pytest.mark.parametrize(
     ("options", "left"),
     [("", ""), ("--err la", "c"), ("--error late", "bc")],
