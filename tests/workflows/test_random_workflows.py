@@ -95,6 +95,10 @@ def test_corrected_release_ends_random_workflows_after_a_bad_deploy():
     assert counts["forks of a mismatch"]
 
 
+def test_map_that_begins_in_the_replay_of_a_partial_entry_keeps_its_concurrency():
+    properties.check_rollbacks(2_002_294)
+
+
 @pytest.mark.parametrize("seed", [*range(25), 37, 55, 203_861])
 def test_incidents_of_random_workflows_repeat_skip_and_leave_nothing(seed):
     incidents.check_incidents(seed)

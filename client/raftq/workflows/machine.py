@@ -342,7 +342,7 @@ class WorkflowMachine:
         """Add to an entry what the body has done since the last one, apart from its commands."""
         waiting = (it for it in self._new_receivers if it in self.receivers)
         entry.awaited = [name for it in waiting for name in self.receivers[it]]
-        entry.patches, entry.maps = self._new_patches, self._new_maps
+        entry.patches = self._new_patches
         entry.retired = [name for name in entry.patches if name in self._retired]
         entry.read = {
             which: "update" if which in self.replies.updates else not reason
@@ -355,6 +355,8 @@ class WorkflowMachine:
             entry.is_deadlocked = self.is_deadlocked()
             if self.output:
                 self.output.describe_in(entry)
+            # This includes a map that has begun in the replay of a partial entry, whose writer had not reached it.
+            entry.maps = {k: v for k, v in self._new_maps.items() if k not in self._recorded_maps}
             entry.decoded = self.decoded.for_entry(entry.events)
             entry.replies = self.replies.for_entry() if self.decoded.fit(entry.events) else {}
             receiving = self._receiving()
@@ -382,6 +384,7 @@ class WorkflowMachine:
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         self._noted_waiting = self._receiving()
         self._note_held(self._changes_of_held())
+        self._new_maps = {}
         self._clear_metadata()
 
     def accepted_signals(self) -> tuple[str, ...] | None:
@@ -435,7 +438,7 @@ class WorkflowMachine:
         self._last_asked_at = max(self._last_asked_at, command.asked_at)
 
     def _clear_metadata(self) -> None:
-        self._new_patches, self._new_receivers, self._new_maps, self.read_signals = [], [], {}, {}
+        self._new_patches, self._new_receivers, self.read_signals = [], [], {}
 
     def _describe_state(self) -> str:
         if self.outcome is not None and self.outcome.state == "failed":
