@@ -2,6 +2,11 @@
 
 from typing import TYPE_CHECKING, Final
 
+import click
+
+from raftq.wire.names import SCHEDULES_SUFFIX, work_queue_of
+from raftq.wire.printable import printable
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -9,6 +14,7 @@ if TYPE_CHECKING:
     from raftq.cli.invocation import Invocation
 
 _MAX_QUEUES: Final = 100_000  # the most queues that one request can list
+_MAX_NAMED: Final = 10  # functions in one message
 
 
 def warn_if_unknown_path(invocation: "Invocation", client: "Client", path: str) -> None:
@@ -28,6 +34,18 @@ def warn_if_unknown_queue(invocation: "Invocation", client: "Client", name: str)
         invocation.say(f"there is no queue {name}, but some below it: raftq queues --prefix {name}")
     else:
         invocation.say(_unknown_queue_message(name, names))
+
+
+def refuse_app_path(client: "Client", name: str) -> None:
+    """Raise a usage error if ``name`` is no known queue, but the path of some."""
+    names = {work_queue_of(known) for known in _known_queues(client, name)}
+    path = f"{name.rstrip('/')}/"
+    below = sorted(it for it in names if it.startswith(path) and not it.endswith(SCHEDULES_SUFFIX))
+    if below and name not in names:
+        listed = printable(", ".join(below[:_MAX_NAMED])) + ", …" * (len(below) > _MAX_NAMED)
+        raise click.UsageError(
+            f"{name} is an app, not a queue. Name one of its functions: {listed}"
+        )
 
 
 def warn_if_unmatched(
@@ -72,8 +90,6 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
 
     ``wanted`` is the name or prefix that the user typed, perhaps without the leading slash of an app.
     """
-    from raftq.wire.names import work_queue_of
-
     queues = client.queues(limit=_MAX_QUEUES)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
     # Such a node also lists only the workers of queues that the token's previous read was allowed to see

@@ -336,3 +336,26 @@ def test_group_options_refuse_what_they_cannot_do(
     ran = run(queue, *words.split())
     assert ran.code != 0
     assert message in ran.err
+
+
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize("verb", ["pause", "resume"])
+def test_group_is_not_reported_as_paused_or_resumed_in_an_app(queue, client, verb):
+    ran = run(queue, "queues", verb, "/shop", "--group", "acme")
+    assert (ran.code, client.groups("/shop")) == (2, [])
+    assert "Name one of its functions: /shop/mail, /shop/report\n" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("words", "warning"),
+    [
+        ("pause /shop/mai --group acme", "did you mean /shop/mail?"),
+        ("pause shop/mail --group acme", "did you mean /shop/mail?"),
+        ("pause /shop/mail --group acm", "no waiting or running tasks of the group 'acm'"),
+        ("resume /shop/mail --group acm", "no waiting or running tasks of the group 'acm'"),
+    ],
+)
+def test_group_pause_warns_about_a_name_that_may_be_a_typo(queue, client, words, warning):
+    client.put_many([Insert("/shop/mail", group="acme")])
+    ran = run(queue, "queues", *words.split())
+    assert (ran.code, warning in ran.err) == (0, True)

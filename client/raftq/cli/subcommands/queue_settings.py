@@ -7,6 +7,7 @@ These subcommands change only the settings that you name, and then show all sett
 apply to one group of one queue instead, which is no setting.
 """
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -24,7 +25,7 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION, INHERIT, RETENTION
-from raftq.cli.suggestions import warn_if_unknown_path, warn_if_unmatched
+from raftq.cli.suggestions import refuse_app_path, warn_if_unknown_queue, warn_if_unmatched
 from raftq.wire.durations import duration_ms, format_duration
 from raftq.wire.queue_settings import SETTINGS, Changes, Setting, Settings, fields_of
 
@@ -162,13 +163,14 @@ def pause(
     if duration == 0:
         raise click.UsageError("--for: give a duration above 0, or leave it out.")
     with invocation.client() as client:
+        _check_group(invocation, client, pattern, group)
         if not invocation.dry_run:
             key = invocation.idempotency_key
             client.pause_group(
                 pattern, group, duration=duration or 0, reason=reason, idempotency_key=key
             )
         end = f"for {format_duration(duration_ms(duration))}" if duration else "until you resume it"
-        _report_group(invocation, client, pattern, group, f"paused {end}")
+        _report_group(invocation, pattern, group, f"paused {end}")
 
 
 @click.command(
@@ -192,22 +194,33 @@ def resume(invocation: Invocation, pattern: str, group: str | None) -> None:
         _set_paused(invocation, pattern, "resume", paused=False)
         return
     with invocation.client() as client:
+        _check_group(invocation, client, pattern, group)
         if not invocation.dry_run:
             client.resume_group(pattern, group, idempotency_key=invocation.idempotency_key)
-        _report_group(invocation, client, pattern, group, "resumed")
+        _report_group(invocation, pattern, group, "resumed")
 
 
-def _report_group(
-    invocation: Invocation, client: "Client", queue: str, group: str, state: str
-) -> None:
-    """Say what has happened to a group. It need not have tasks, but warn about a queue that may be a typo."""
+def _check_group(invocation: Invocation, client: "Client", queue: str, group: str) -> None:
+    """Refuse an app's path, where a pause has no effect. The group need not have tasks, but that may be a typo."""
+    from raftq.errors import PermissionDenied
+    from raftq.wire.groups import MAX_GROUPS
+
+    with suppress(PermissionDenied):
+        names = {it.name for it in client.groups(queue, limit=MAX_GROUPS)}
+        if not names:
+            refuse_app_path(client, queue)
+            warn_if_unknown_queue(invocation, client, queue)
+        elif group not in names and len(names) < MAX_GROUPS:
+            invocation.say(f"{queue} has no waiting or running tasks of the group {group!r}")
+
+
+def _report_group(invocation: Invocation, queue: str, group: str, state: str) -> None:
     subject = f"the group {group!r} of {queue}"
     invocation.say(
         f"dry run, nothing was changed: {subject} would be {state}"
         if invocation.dry_run
         else f"{subject} is {state}"
     )
-    warn_if_unknown_path(invocation, client, queue)
 
 
 def _set_paused(invocation: Invocation, pattern: str, subcommand: str, *, paused: bool) -> None:

@@ -10,7 +10,7 @@ from raftq.cli.documents import Document, document_of, value_preview
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, spelled_path
 from raftq.cli.subcommands.history import say_what_is_missing
-from raftq.cli.suggestions import warn_if_unknown_queue
+from raftq.cli.suggestions import refuse_app_path, warn_if_unknown_queue
 from raftq.cli.times import local_clock
 from raftq.wire.printable import printable
 
@@ -99,7 +99,8 @@ def command(invocation: Invocation, /, function: str, *, children: bool, **filte
     with invocation.client() as client:
         function = spelled_path(client, function)
         page = client.workflows(function, **filters)
+        if function and not (page or client.workflows(function, limit=1)):
+            refuse_app_path(client, function)
+            warn_if_unknown_queue(invocation, client, function)
         invocation.printer.rows(_WORKFLOWS, page)
         say_what_is_missing(invocation, page)
-        if function and not (page or client.workflows(function, limit=1)):
-            warn_if_unknown_queue(invocation, client, function)
