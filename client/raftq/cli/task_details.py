@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from raftq.cli.columns import task_state
-from raftq.cli.documents import value_preview
 from raftq.cli.times import local_clock
 from raftq.jobs.job_state import (
     PROGRESS,
@@ -18,6 +17,7 @@ from raftq.model.tasks import has_lease
 from raftq.wire.durations import format_duration
 from raftq.wire.names import is_done_queue, work_queue_of
 from raftq.wire.printable import printable
+from raftq.wire.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from raftq import Task
@@ -64,10 +64,7 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
         yield "header", printable(f"{name}: {text}")
     rest = without_fields(header, PROGRESS, RESULT)  # these have their own lines
     shown = with_header(task.value, rest) if header else task.value
-    yield (
-        "value",
-        printable(value_preview(task)) if task.value_size else _indent(_format_value(shown)),
-    )
+    yield "value", _indent(_format_value(shown))
     if task.err:
         yield "error", _indent(task.err)
 
@@ -106,10 +103,12 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
 
 
 def _format_value(value: object) -> str:
-    if isinstance(value, bytes):
-        return ascii(value)
-    text = json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= _LINE_CHARS else json.dumps(value, ensure_ascii=False, indent=2)
+    text = ascii(value) if isinstance(value, bytes) else json.dumps(value, ensure_ascii=False)
+    size_bytes = len(value if isinstance(value, bytes) else text.encode(errors="replace"))
+    if size_bytes > LARGE_BYTES:
+        return f"({size_bytes:,} bytes) {text[:_LINE_CHARS]}…"
+    is_one_line = isinstance(value, bytes) or len(text) <= _LINE_CHARS
+    return text if is_one_line else json.dumps(value, ensure_ascii=False, indent=2)
 
 
 def _indent(text: str) -> str:

@@ -93,14 +93,19 @@ def command(
                 for event in client.task_events(id_).events:
                     click.echo(event_text(event, for_people=printer.is_table))
             return
-        max_bytes = LARGE_BYTES if printer.is_table and not value_only else ANY_VALUE_BYTES
+        is_details = (
+            printer.fmt == "table" and not printer.columns
+        )  # -o wide and --columns give rows
+        # The details need the whole value, because a job's result and progress are part of it.
+        is_preview = printer.is_table and not (is_details or value_only)
+        max_bytes = LARGE_BYTES if is_preview else ANY_VALUE_BYTES
         tasks = read_tasks(client, ids, omit_values=False, max_value_bytes=max_bytes)
         if step is not None:
             _print_step(invocation, client, tasks[0].id, step)
         elif value_only:
             for task in tasks:
                 _write_value(task.value)
-        elif printer.fmt == "table" and not printer.columns:  # -o wide and --columns give rows
+        elif is_details:
             now_ms = client.time()
             click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
         else:
