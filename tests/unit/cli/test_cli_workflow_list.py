@@ -87,6 +87,12 @@ def test_workflows_lists_children_only_on_request(family, age):
     assert listed("/shop/page") == listed("--key-prefix", "page") == [page]
 
 
+def test_workflows_refuses_an_app_and_names_its_functions(family):
+    _, run = family
+    ran = run("workflows", "/shop")
+    assert (ran.code, "functions: /shop/book, /shop/mail, /shop/page\n" in ran.err) == (2, True)
+
+
 def test_get_finds_a_key_unless_several_functions_have_it(family):
     _, run = family
     assert json.loads(run("get", "page one").out)["key"] == "page one"
@@ -123,3 +129,45 @@ def test_list_shows_size_and_beginning_of_large_arguments(command):
         out = invoke(Opened(jobs.queue), *command.split(), "-o", "wide").out
     assert '(300,009 bytes) {"at":"xxx' in out
     assert len(out) < 2_000
+
+
+def test_get_shows_result_progress_and_timeline_beside_large_arguments():
+    shop = raftq.App("/shop")
+
+    @shop.workflow
+    def large(flow, text: str) -> int:
+        flow.progress = "counted"
+        return flow.step(len, text)
+
+    with InMemoryApp(shop) as jobs:
+        handle = large.enqueue("x" * 1_100_000)
+        jobs.advance()
+        out = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
+    for line in ("result    1100000", 'progress  "counted"', "timeline  ", "value     (1,100,0"):
+        assert f"\n{line}" in out
+    assert len(out) < 2_000
+
+
+@pytest.mark.parametrize(
+    ("caught", "path", "code", "requeued"),
+    [(True, "/shop", 4, 0), (False, "/shop", 0, 1), (False, "/shop/send", 2, 0)],
+)
+def test_requeue_all_mentions_a_failed_child_only_if_its_workflow_remains_failed(
+    caught, path, code, requeued
+):
+    shop = raftq.App("/shop")
+
+    @shop.job(attempts=1)
+    def send(to: str) -> None:
+        raise OSError(to)
+
+    @shop.workflow
+    def notify(flow) -> None:
+        flow.map(send, ["ada"], return_exceptions=caught)
+
+    with InMemoryApp(shop) as jobs:
+        handle = notify.enqueue()
+        jobs.advance()
+        ran = invoke(Opened(jobs.queue), "requeue", path, "--all")
+    assert (ran.code, f"{requeued} task" in ran.err) == (code, True)
+    assert (f"raftq requeue {handle.id}" in ran.err) == (code == 2)

@@ -77,7 +77,7 @@ class _Action(ABC):
         self._results: dict[str, api.ActionResult] = {}
         self._obstacle: Refusal | None = None  # the first missing permission, or lack of space
         self._allowed: dict[tuple[int, str], bool] = {}  # by permissions and queue
-        self._selected: dict[str, bool] = {}  # by id
+        self._parents: dict[str, wire.Task | None] = {}  # by id
         self._replacements: list[Any] = []  # the later tasks with the request's key
         without_key = json.encode([self.permission, replace(request, idempotency_key="")])
         self._fingerprint = blake2b(without_key, digest_size=FINGERPRINT_BYTES).digest()
@@ -168,15 +168,17 @@ class _Action(ABC):
         has_state = any(task.state in states for states in self._passes())
         return bool(is_there) and has_state and has_fields(task, request)
 
-    async def _is_selected(self, id_: str) -> bool:
-        if id_ not in self._selected:
-            task = (await self._find([id_]))[id_]
-            self._selected[id_] = (
-                task is not None
-                and self._matches(task)
-                and await self._allows(permissions.READ, task.queue)
-            )
-        return self._selected[id_]
+    async def _parent(self, id_: str) -> wire.Task | None:
+        if id_ not in self._parents:
+            self._parents |= await self._find([id_])
+        return self._parents[id_]
+
+    async def _is_selected(self, task: wire.Task | None) -> bool:
+        return (
+            task is not None
+            and self._matches(task)
+            and await self._allows(permissions.READ, task.queue)
+        )
 
     async def _allows(self, wanted: int, queue: str) -> bool:
         if (wanted, queue) not in self._allowed:
@@ -417,7 +419,11 @@ class _Cancel(_Action):
         return (task.modified if self._request.state == "failed" else task.created) > before
 
     async def _plan(self, task: wire.Task) -> Plan:
-        if self._is_filter and task.parent and await self._is_selected(task.parent):
+        if (
+            self._is_filter
+            and task.parent
+            and await self._is_selected(await self._parent(task.parent))
+        ):
             # Otherwise the workflow could catch the cancellation of its child, and go on.
             return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
         if not task.kind and task.state == "running":  # it may be older than its function's record
@@ -476,6 +482,11 @@ class _Requeue(_Action):
         return task.modified > before
 
     async def _plan(self, task: wire.Task) -> Plan:
+        if self._is_filter and task.parent and is_done_queue(task.queue):
+            parent = await self._parent(task.parent)
+            # The workflow has caught the failure, or this request requeues it.
+            if parent is None or parent.state != "failed" or await self._is_selected(parent):
+                return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
         if task.kind == "workflow" and task.state in ("failed", "finished", "cancelled"):
             for workflow in (await self._read("workflows", WorkflowsRequest(id=task.id))).workflows:
                 if workflow.requeue_refusal:
