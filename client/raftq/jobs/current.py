@@ -187,5 +187,7 @@ def _active_run() -> ActiveRun:
     if in_workflow_body.get():
         raise MisuseError("a workflow has no current_job(): use its first argument, the flow")
     if run is None:
-        raise MisuseError("no job is running: current_job() is for functions that a worker runs")
+        raise MisuseError(
+            "no job is running: current_job() is for functions that a worker runs. In a test, use enqueue in app.inline()"
+        )
     return run
