@@ -13,7 +13,7 @@ import sys
 from functools import partial
 from typing import Final
 
-from comparison import BUILDS, HERE, Quantity, compare, measure_library
+from comparison import BUILDS, HERE, Quantity, compare, measure_library, with_version
 
 TASKS: Final = 2_000
 
@@ -30,7 +30,8 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of tasks")
     given = parser.parse_args()
     subprocess.run([HERE.parent / "lib" / "venv", "test"], check=True)  # Celery and redis-py
-    others = ["Redis"] if shutil.which("redis-server") else []
+    server = shutil.which("redis-server")
+    others = [with_version("Redis", server, "--version")] if server else []
     rows = compare(others, partial(measure, max(20, round(TASKS * given.scale))), given.rounds)
     if not others:
         rows[0]["note"] += "; the comparison needs redis-server"

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -66,6 +67,12 @@ def _row(quantity: Quantity, system: str, samples: Mapping[str, list[float]]) ->
         "better": "lower" if quantity.unit == "ms" else "higher",
         "note": "; ".join(notes),
     }
+
+
+def with_version(system: str, *command: str | Path) -> str:
+    """Return a name such as ``"Redis 8.8"``, with the version that a command prints."""
+    versions = re.findall(r"\d+\.\d+", subprocess.check_output(command, text=True))
+    return f"{system} {versions[0]}"
 
 
 def python_with(name: str, packages: Sequence[str]) -> str:

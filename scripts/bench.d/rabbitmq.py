@@ -37,7 +37,7 @@ import uvloop
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 from amqp_connection import Connection as AmqpConnection
-from comparison import BUILDS, Quantity, compare
+from comparison import BUILDS, Quantity, compare, with_version
 
 from free_ports import free_ports
 from local_cluster import LocalCluster
@@ -420,7 +420,7 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="of the time of each measurement")
     given = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))  # and end the servers
-    others = ["RabbitMQ"] if COMMAND else []
+    others = [with_version("RabbitMQ", PROGRAMS / "rabbitmqctl", "version")] if COMMAND else []
     print(json.dumps(compare(others, partial(measure, MEASURE_S * given.scale), given.rounds)))
 
 

@@ -98,7 +98,7 @@ def restate(folder: Path) -> Iterator[list[str]]:
         server.wait()
 
 
-PEERS = {"DBOS": postgres, "Restate": restate}
+PEERS = {"DBOS 3.9": postgres, "Restate 1.7": restate}
 
 
 def measure(library: str, seconds: float) -> dict[Quantity, float]:
@@ -108,7 +108,8 @@ def measure(library: str, seconds: float) -> dict[Quantity, float]:
         tempfile.TemporaryDirectory(prefix="raftq-bench-") as name,
         PEERS.get(library, node)(Path(name)) as addresses,
     ):
-        words = [python, str(HERE / "workflow_library.py"), library, str(seconds), *addresses]
+        program = [python, str(HERE / "workflow_library.py"), library.split(maxsplit=1)[0]]
+        words = [*program, str(seconds), *addresses]
         said = subprocess.check_output(words, cwd=name, timeout=PROGRAM_S)
     return dict(zip(QUANTITIES, json.loads(said.splitlines()[-1]), strict=True))
 

@@ -437,8 +437,9 @@ class GuaranteeChecker:
         if type(row) is TaskRow:
             is_unchanged = row[:2] == self._rows.get(row.id, ())[:2]
             row = row if is_unchanged or row.id in ids_with_sent_error else row._replace(err="")
-            if row.optional:  # headers are part of a response only if the value is
-                optional = OptionalFields(*row.optional)._replace(headers=b"", needs="")
+            if row.optional:  # both kinds of header are part of a response only if the value is
+                optional = OptionalFields(*row.optional)
+                optional = optional._replace(headers=b"", needs="", job_header=b"")
                 row = row._replace(optional=optional if any(optional) else ())
         return row._replace(value=b"") if hasattr(row, "value") else row  # responses have no values
 
