@@ -459,3 +459,15 @@ async def test_leader_keeps_sending_after_inbound_connection_breaks(three):
     await three.pass_s(0.3)
     assert isinstance(told.outcomes[0], Modified)
     assert len(three.digests()) == 1
+
+
+async def test_what_a_dead_leader_has_left_in_its_sockets_does_not_delay_the_election(three):
+    """On a slow link, the kernel needs seconds to send the megabytes of a killed process."""
+    term = three["n1"].engine.core.term
+    await three.kill("n1")
+    for _ in range(8):
+        for follower in ("n2", "n3"):
+            three.inject("n1", follower, AppendEntries(term, 1, 0, 0, 0, 0, False, rows=()))
+            three[follower].engine.consensus.on_slow_frame("n1")
+        await three.pass_s(0.05)
+    assert {three["n2"].role, three["n3"].role} == {LEADER, "follower"}

@@ -320,7 +320,7 @@ class Consensus:
         core = self.core
         if self._is_current_reply(peer, core.term):
             self._on_heartbeat_ack(peer, HeartbeatAck(core.term, 0))
-        elif peer == core.leader:
+        elif peer == core.leader and peer in self._connected:
             self._leader_seen_s = self._monotonic()
             core.set_election_timer()
             self._send(peer, HeartbeatAck(core.term, 0))  # 0 confirms no read
@@ -376,9 +376,15 @@ class Consensus:
             if self.lacks_disk_space:
                 # After an acknowledgement, the leader would send them again at once, and so in a busy loop.
                 rows, verified, append = (), 0, append._replace(wants_ack=False)
-        core.receive_append(leader, append.term, prev_index, rows)
+        if leader in self._connected:
+            core.receive_append(leader, append.term, prev_index, rows)
+            self._leader_seen_s = self._monotonic()
+        else:
+            # This is no sign of life: after a kill, the kernel still sends what the process has written.
+            due_in_s = core.due_in_s()
+            core.receive_append(leader, append.term, prev_index, rows)
+            core.set_election_timer(due_in_s)
         self.update_leadership()
-        self._leader_seen_s = self._monotonic()
         # The leader's commit index counts only for entries that are known to be the leader's (Raft, figure 2).
         self._verified_commit = max(self._verified_commit, min(append.commit, verified))
         core.raise_commit(self._verified_commit)
