@@ -461,7 +461,7 @@ async def test_leader_keeps_sending_after_inbound_connection_breaks(three):
     assert len(three.digests()) == 1
 
 
-async def test_what_a_dead_leader_has_left_in_its_sockets_does_not_delay_the_election(three):
+async def test_messages_that_a_dead_leader_has_left_in_its_sockets_do_not_delay_the_election(three):
     """On a slow link, the kernel needs seconds to send the megabytes of a killed process."""
     term = three["n1"].engine.core.term
     await three.kill("n1")

@@ -70,7 +70,7 @@ function valueSection(task, name) {
 }
 
 const resultSection = (task) => section('Result', `retained until ${formatTime(task.at, now())}`, html`
-  <pre class="call" tabindex="0">${task.value_size ? `Too large to show: raftq get ${task.id} --value`
+  <pre class="call" tabindex="0">${task.value_size ? `Arguments and result together are too large to show: raftq get ${task.id}`
     : JSON.stringify(task.value?.['#']?.result ?? null, null, 4)}</pre>`)
 
 // If some dependents are not shown, the command lists them all.
