@@ -1,0 +1,207 @@
+"""Write the README's speed table, and the tables and the chart of the manual, from ``docs/benchmarks.json``.
+
+That file has the medians of one run, by ``"quantity: system"``. The text around the tables is written by hand.
+"""
+
+import json
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+BUILDS: Final = {"raftq": "pure", "compiled raftq": "compiled"}  # and their classes in the chart
+
+
+class Workload(NamedTuple):
+    """A quantity of the benchmarks, and its name in the manual."""
+
+    quantity: str
+    label: str
+    unit: str = "/s"  # or " ms"
+
+
+JOBS: Final = Workload("2 worker processes", "jobs, two worker processes")
+ASYNC_JOBS: Final = Workload("1 async worker", "async jobs, one worker process")
+ENQUEUES: Final = Workload("enqueue one at a time, with await", "enqueues one at a time")
+PREFETCH: Final = Workload("3 nodes, 8 workers that hold 32", "8 workers, prefetch 32")
+PICKUP: Final = Workload(
+    "3 nodes, pickup latency, same node", "pickup latency, worker on the leader", " ms"
+)
+CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
+WORKFLOWS: Final = Workload("ten steps, 50 at a time", "workflows of ten steps, 50 at a time")
+UPDATE: Final = Workload("an update", "latency of an update", " ms")
+
+# By the heading in the manual, the other systems and the workloads. Each pair that was measured is a row.
+SECTIONS: Final = {
+    "Job libraries on Redis": (
+        ("Celery", "Dramatiq", "Taskiq"),
+        (JOBS, Workload("enqueue one", "latency of an enqueue", " ms")),
+    ),
+    "Async job libraries on Redis": (
+        ("blitzq", "ardiq"),
+        (
+            ASYNC_JOBS,
+            Workload("enqueue from 32 concurrent callers", "enqueues from 32 concurrent callers"),
+            Workload("enqueue in batches", "enqueues in batches of 1,000"),
+            ENQUEUES,
+            Workload("from enqueue to start", "latency from enqueue to start", " ms"),
+        ),
+    ),
+    "Workflow engines": (
+        ("DBOS", "Restate"),
+        (
+            Workload("ten steps, one at a time", "workflows of ten steps, one at a time"),
+            WORKFLOWS,
+            UPDATE,
+            Workload("a fan-out of 1,000", "a fan-out to 1,000 children", " ms"),
+        ),
+    ),
+    "RabbitMQ on three nodes": (
+        ("RabbitMQ",),
+        (
+            Workload("3 nodes, 8 workers that hold 1", "8 workers, prefetch 1"),
+            Workload("3 nodes, 64 workers that hold 1", "64 workers, prefetch 1"),
+            PREFETCH,
+            PICKUP,
+            Workload("3 nodes, pickup latency, another node", "pickup latency, worker on a follower", " ms"),
+        ),
+    ),
+    "Celery on raftq": (
+        ("Redis",),
+        (
+            Workload("Celery, 2 worker processes", "tasks, two worker processes"),
+            Workload("Celery, delay()", "`delay()`"),
+            CALLS,
+            Workload("Celery, group().get()", "`group().get()`, tasks in groups of 20"),
+        ),
+    ),
+}  # fmt: skip
+README_ROWS: Final = (
+    ("Celery", JOBS._replace(label="empty jobs, two worker processes")),
+    ("blitzq", ASYNC_JOBS._replace(label="empty async jobs, one worker process")),
+    ("blitzq", ENQUEUES),
+    ("DBOS", WORKFLOWS),
+    ("Restate", WORKFLOWS),
+    ("RabbitMQ", PREFETCH._replace(label="three nodes, 8 workers, prefetch 32")),
+    ("RabbitMQ", PICKUP._replace(label="three nodes, latency from insert to delivery")),
+    ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`")),
+)
+CHART_STYLE: Final = """\
+svg { --paper: #ffffff; --ink: #1f2328; --grid: #d8dee4; }
+@media (prefers-color-scheme: dark) { svg { --paper: #161b22; --ink: #f0f6fc; --grid: #3d444d; } }
+text { font: 12px system-ui, -apple-system, "Segoe UI", Helvetica, Arial, sans-serif; fill: var(--ink); }
+rect { fill: var(--paper); }
+.name { font-size: 14px; font-weight: 600; }
+.grid { stroke: var(--grid); }
+.parity { stroke: var(--ink); }
+.pure { stroke: #2f81f7; stroke-width: 6; }
+.compiled { stroke: #d47616; stroke-width: 6; }"""
+WIDTH, PLOT_LEFT, PLOT_RIGHT, LINE = 760, 370, 730, 22  # pixels
+
+
+class Row(NamedTuple):
+    """One workload of another system, such as ``"Celery 5.7"``, and of each build of raftq."""
+
+    system: str
+    workload: Workload
+    theirs: float
+    ours: list[float]
+
+    def ratios(self) -> list[float]:
+        """Return the speed of each build divided by the other system's."""
+        is_rate = self.workload.unit == "/s"
+        return [it / self.theirs if is_rate else self.theirs / it for it in self.ours]
+
+    def cells(self) -> list[str]:
+        """Return the system, the workload, the system's figure, and each build's figure with its ratio."""
+        figures = [_rounded(it, 3) + self.workload.unit for it in (self.theirs, *self.ours)]
+        pairs = zip(figures[1:], self.ratios(), strict=True)
+        ours = [f"{figure}, {_rounded(ratio, 2)}×" for figure, ratio in pairs]  # noqa: RUF001
+        return [self.system, self.workload.label, figures[0], *ours]
+
+
+def _rounded(value: float, digits: int) -> str:
+    """Return so many significant digits, without an exponent."""
+    value = float(f"{value:.{digits}g}")
+    return f"{value:,.{max(0, digits - 1 - math.floor(math.log10(value)))}f}"
+
+
+def _row(medians: Mapping[str, float], system: str, workload: Workload) -> Row | None:
+    """Find a system by its name without the version."""
+    for name, theirs in medians.items():
+        if name.startswith(f"{workload.quantity}: {system} "):
+            ours = [medians[f"{workload.quantity}: {build}"] for build in BUILDS]
+            return Row(name.rpartition(": ")[2], workload, theirs, ours)
+    return None
+
+
+def _rows(medians: Mapping[str, float], pairs: Sequence[tuple[str, Workload]]) -> list[Row]:
+    rows = [row for pair in pairs if (row := _row(medians, *pair))]
+    if missing := {system for system, _ in pairs} - {row.system.split()[0] for row in rows}:
+        raise SystemExit(f"docs/benchmarks.json has no figures of {', '.join(sorted(missing))}")
+    return rows
+
+
+def _with_table(page: str, heading: str, rows: Sequence[Sequence[str]]) -> str:
+    """Replace the rows of the first table after a heading."""
+    pattern = rf"(^## {re.escape(heading)}\n(?:.*\n)*?\|-.*\n)(?:\|.*\n)*"
+    table = "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
+    page, count = re.subn(pattern, lambda found: found[1] + table, page, flags=re.MULTILINE)
+    if count != 1:
+        raise SystemExit(f"there is no table after the heading {heading!r}")
+    return page
+
+
+def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
+    """Yield the lines of an SVG with a bar for each ratio, on a logarithmic scale."""
+    powers = [math.log2(it) for rows in sections.values() for row in rows for it in row.ratios()]
+    low, high = min(-1, math.floor(min(powers))), math.ceil(max(powers))
+
+    def x(power: float) -> int:
+        return round(PLOT_LEFT + (PLOT_RIGHT - PLOT_LEFT) * (power - low) / (high - low))
+
+    height = 64 + sum(LINE * (len(rows) + 1) + 8 for rows in sections.values())
+    yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-labelledby="title">'
+    yield '<title id="title">raftq\'s speed divided by that of other systems</title>'
+    yield f'<style>\n{CHART_STYLE}\n</style>\n<rect width="{WIDTH}" height="{height}" rx="8"/>'
+    for left, (build, class_) in zip((16, 116), BUILDS.items(), strict=True):
+        yield f'<path class="{class_}" d="M{left} 24h20"/><text x="{left + 26}" y="28">{build}</text>'
+    yield f'<text x="{x(0) - 10}" y="28" text-anchor="end">← raftq is slower</text>'
+    yield f'<text x="{x(0) + 10}" y="28">raftq is faster (logarithmic scale) →</text>'
+    for power in range(low, high + 1):
+        yield f'<path class="{"grid" if power else "parity"}" d="M{x(power)} 60V{height - 12}"/>'
+        yield f'<text x="{x(power)}" y="52" text-anchor="middle">{2**power:g}×</text>'  # noqa: RUF001
+    y = 44
+    for heading, rows in sections.items():
+        y += LINE + 8
+        yield f'<text class="name" x="16" y="{y}">{heading}</text>'
+        for row in rows:
+            y += LINE
+            label = row.workload.label.replace("`", "")
+            yield f'<text x="16" y="{y}">{row.system}</text><text x="116" y="{y}">{label}</text>'
+            for above, class_, ratio in zip((8, 1), BUILDS.values(), row.ratios(), strict=True):
+                yield f'<path class="{class_}" d="M{x(0)} {y - above}H{x(math.log2(ratio))}"/>'
+    yield "</svg>\n"
+
+
+def pages() -> dict[str, str]:
+    """Return the new text of each file, by its path in the repository."""
+    medians = json.loads((ROOT / "docs/benchmarks.json").read_text("utf-8"))
+    sections = {
+        heading: _rows(medians, [(system, it) for system in systems for it in workloads])
+        for heading, (systems, workloads) in SECTIONS.items()
+    }
+    manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
+    for heading, rows in sections.items():
+        manual = _with_table(manual, heading, [row.cells() for row in rows])
+    brief = [row.cells()[:2] + row.cells()[3:] for row in _rows(medians, README_ROWS)]
+    readme = _with_table((ROOT / "README.md").read_text("utf-8"), "Throughput and latency", brief)
+    chart = "\n".join(_chart(sections))
+    return {"README.md": readme, "docs/benchmarks.md": manual, "docs/benchmarks.svg": chart}
+
+
+if __name__ == "__main__":
+    for path, text in pages().items():
+        (ROOT / path).write_text(text, "utf-8")
