@@ -180,8 +180,9 @@ class SchedulingModel:
         now_ms = self._machine.now_ms
         if not queue.has_overdue_task(now_ms):
             return tasks
-        has_indexes = queue.groups is not None or queue.by_age is not None
-        if queue.order != "random" or has_indexes or queue.batch_size > 1:
+        has_groups = any(it.pos >= 0 and (it.shared.group or it.shared.started) for it in tasks)
+        has_rules = has_groups or queue.effective.has_group_limits or queue.by_age is not None
+        if queue.order != "random" or has_rules or queue.batch_size > 1:
             return []
         overdue = queue.deadlines.due(now_ms, len(tasks)) if queue.deadlines is not None else []
         return [it for it in tasks if it.pos == len(queue.ready) - 1 and it.id not in overdue]

@@ -104,6 +104,36 @@ def test_expiry_follows_task_to_new_queue(table: TaskTable) -> None:
     assert table.events == []
 
 
+def test_queue_that_once_had_a_group_expires_and_claims_like_its_restored_copy(
+    table: TaskTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 1)
+    for number in range(9):
+        table.insert("/a", f"code {number}", optional=SOON)
+    grouped = table.insert("/a", "of a tenant", group="acme")
+    table.insert("/a", "fresh")
+    table.delete(grouped)
+    copy = TaskTable()
+    copy.machine = restore(list(table.machine.snapshot()))
+    for one in (table, copy):
+        one.pass_ms(1_000)
+        assert one.claim_one("/a").id == "fresh"
+    assert copy.machine.digest() == table.machine.digest()
+
+
+@pytest.mark.parametrize("group", ["", "acme"])
+def test_claim_waits_for_expiry_while_a_group_has_a_ready_task(
+    table: TaskTable, monkeypatch: pytest.MonkeyPatch, group: str
+) -> None:
+    monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 1)
+    for number in range(9):
+        table.insert("/a", f"code {number}", optional=SOON, group=group)
+    table.insert("/a", "of a tenant", group="acme")
+    table.insert("/a", "fresh", group=group)
+    table.pass_ms(1_000)
+    assert table.claim("/a") == ()
+
+
 def test_expiry_is_batched_and_deterministic_across_restore(
     table: TaskTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:

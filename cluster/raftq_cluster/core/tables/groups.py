@@ -197,6 +197,13 @@ class GroupedReady(Generic[T]):
         """Return views of the ready tasks of a group, started workflows included."""
         return [group.ready.marked_view() for group in self._with_twin(name)]
 
+    def last(self, count: int) -> list[T]:
+        """Return ``ReadyTasks.last`` of the unnamed group if it is in a run queue and has all ready tasks, or else none."""
+        group = self._groups.get("")
+        if group is None or not group.is_scheduled or len(group.ready) < self._ready_total:
+            return []
+        return group.ready.last(count)
+
     def ready_in(self, name: str) -> int:
         """Return how many tasks of a group are ready, started workflows included."""
         return sum([len(group.ready) for group in self._with_twin(name)])

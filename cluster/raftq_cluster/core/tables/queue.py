@@ -315,7 +315,10 @@ class Queue(Owner):
         self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
 
     def use_groups(self) -> GroupedReady[Task]:
-        """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
+        """Return the ready tasks by group, and switch the queue to round robin among groups on the first call.
+
+        A snapshot does not store that switch, so no outcome may depend on it.
+        """
         if self.groups is None:
             max_held = self.max_running_per_group or maxsize
             groups = self.groups = GroupedReady[Task](
@@ -424,12 +427,11 @@ class Queue(Owner):
         ``batch`` is the group to take it from, if the claim has chosen that already.
         """
         groups = self.groups
-        if groups is None:
-            if self.can_expire and self.has_overdue_task(now_ms):
-                task = self._last_ready(1)[0]  # see ``claimable_count``
-                self.ready.remove(task)
-            else:
-                task = self.ready.take(prng)
+        if self.can_expire and self.has_overdue_task(now_ms):
+            task = self._last_ready(1)[0]  # see ``claimable_count``
+            self.ready.remove(task)
+        elif groups is None:
+            task = self.ready.take(prng)
         else:
             group = groups.next_group(may_start=self._may_start(now_ms)) if batch is None else batch
             task = groups.take_of(group, prng)
@@ -634,9 +636,8 @@ class Queue(Owner):
 
     def _last_ready(self, count: int) -> list[Task]:
         """Return the end of the ready list, the last task first, if a claim may take any single task. Otherwise return none."""
-        ready = self.ready
         is_plain = self.order == RANDOM and self.by_age is None and self.batch_size == 1
-        return ready.last(count) if is_plain and isinstance(ready, ReadyTasks) else []
+        return self.ready.last(count) if is_plain and not self.effective.has_group_limits else []
 
     def overdue_tasks_at_end(self, now_ms: int, limit: int) -> list[Task]:
         """Return up to ``limit`` overdue tasks from the end of the ready list, the last first.
