@@ -92,11 +92,10 @@ class Workflow(JobFunction[P, R_co]):
         that stores the signal. ``is_new`` then says whether the last one has. They also need the permission ``insert``.
 
         Raises:
-            TypeError: there is no ``key``, an argument is a job, or you gave ``replace``, ``at``, ``after`` or ``connection``.
+            TypeError: there is no ``key``, an argument is a job, or you gave ``replace``, ``at``, ``after``, ``history``
+                or ``connection``.
         """
-        unsupported = [
-            it for it in ("replace", "at_ms", "after", "connection") if it in self._options
-        ]
+        unsupported = self._options.keys() & {"replace", "at_ms", "after", "history", "connection"}
         refuse_options(unsupported, "with_start", "call enqueue(…) first")
         job, insert = prepare(self, args, kwargs)
         if not job.key or insert.after:

@@ -132,7 +132,14 @@ class BaseFlow:
             undo: the compensation. ``undo(result)`` runs as a step if the step or child has succeeded, and the workflow
                 fails, is cancelled, or has stopped waiting for it. A step with ``undo`` is never cancelled.
             name: the step's name in the journal. After you rename or move its function, pass the old ``module.name``.
+
+        Raises:
+            TypeError: ``undo`` is a job with options that need its queue, such as ``rate`` or ``pool``.
+            MisuseError: ``undo`` is a workflow or a batch job.
         """
+        if undo is not None:  # now, because once it is needed, the work that it undoes is done
+            advice = "an undo is a step, so pass a function that enqueues it"
+            _check_step(undo, spec_of(self._workflow).config.pool, advice)
         given = {
             "attempts": attempts,
             "backoff_s": None if backoff is None else duration_s(backoff),
@@ -652,12 +659,14 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
         receiver.set_result(None)
 
 
-def _check_step(function: Any, pool: str) -> None:
+def _check_step(function: Any, pool: str, advice: str = "") -> None:
     """Raise if a workflow in the worker pool ``pool`` cannot call a function as a step."""
-    if isinstance(function, JobFunction) and spec_of(function).is_workflow:
-        raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
+    while isinstance(function, partial):
+        function = function.func
     if isinstance(function, JobFunction):
-        config, advice = spec_of(function).config, f"write flow.child({function.name}, …)"
+        config, advice = spec_of(function).config, advice or f"write flow.child({function.name}, …)"
+        if spec_of(function).is_workflow:
+            raise MisuseError(f"a workflow cannot be a step: {advice}")
         if config.batch_size:
             raise MisuseError(f"a batch job cannot be a step: {advice}")
         refuse_options(options_of(function), "a step", advice)

@@ -211,6 +211,20 @@ def test_batch_job_cannot_be_step(app, jobs):
     assert "a batch job cannot be a step" in handle.status().error
 
 
+def test_batch_job_is_refused_as_undo_before_the_step_runs(app, jobs):
+    (refund, _), charges = define(app), []
+
+    @app.workflow
+    async def order(flow):
+        await flow.options(undo=refund).step(charges.append, 1)
+        raise ValueError("out of stock")
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert charges == []
+    assert "a batch job cannot be a step" in handle.status().error
+
+
 @both_kinds
 def test_inline_makes_batches_of_one(app, is_async):
     def body(items):
