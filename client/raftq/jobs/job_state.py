@@ -39,7 +39,7 @@ TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 # Header fields with the job's progress and outcome.
 PROGRESS: Final = "progress"
 RESULT: Final = "result"
-RESULT_META: Final = "result_meta"  # what JSON cannot express, such as the names of time meta
+RESULT_META: Final = "result_meta"  # what JSON cannot express, such as the names of time zones
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
 INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch

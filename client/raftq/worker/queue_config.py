@@ -1,4 +1,4 @@
-"""A worker's configuration for one queue: the arguments of ``Worker._handle``, or else the worker's defaults."""
+"""A worker's configuration for one queue: the arguments of ``WorkerControl.handle``, or else the worker's defaults."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field

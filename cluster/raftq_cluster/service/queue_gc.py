@@ -63,7 +63,7 @@ class Collector:
                 self.failure.note_bug(error)
 
     async def sweep(self) -> None:
-        """If this node is the leader, delete batchs until one deletes nothing. The next sweep finds what is left."""
+        """If this node is the leader, delete batches until one deletes nothing. The next sweep finds what is left."""
         if not self._is_leader():
             return
         loop = asyncio.get_running_loop()
