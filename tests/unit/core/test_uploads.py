@@ -87,10 +87,12 @@ def test_erasure_drops_all_uploads(table: TaskTable) -> None:
     assert not table.machine.uploads.by_id
 
 
-def test_snapshot_keeps_an_unfinished_upload(table: TaskTable) -> None:
+def test_snapshot_keeps_an_unfinished_upload_with_one_part_in_a_chunk(table: TaskTable) -> None:
     last = send_parts(table, modify(inserts=INSERTS))
-    (records,) = table.machine.snapshot()
-    table.machine = restore([records])
+    chunks = list(table.machine.snapshot())
+    assert all(it[0] != snapshot.UPLOAD for chunk in chunks for it in chunk[:-1])
+    records = [record for chunk in chunks for record in chunk]
+    table.machine = restore(chunks)
     assert isinstance(table.do(last), Modified)
     first_part = next(it for it in records if it[0] == snapshot.UPLOAD)
     with pytest.raises(MachineError, match="out of order"):

@@ -200,7 +200,12 @@ class Snapshot:
         if not chunk:
             self.close()
             raise StopIteration
-        return chunk
+        # Uploads come last. Encoding all their parts at once would block the event loop, so each part ends its chunk.
+        kinds = [record[0] for record in chunk] if chunk[-1][0] in (UPLOAD, END) else []
+        size = kinds.index(UPLOAD) + 1 if UPLOAD in kinds else len(chunk)
+        if size < len(chunk):
+            self._records = chain(chunk[size:], self._records)
+        return chunk[:size]
 
     def close(self) -> None:
         """End the snapshot, so that the machine stops saving old versions for it. Idempotent."""
