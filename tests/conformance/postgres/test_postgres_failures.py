@@ -14,7 +14,7 @@ from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends import readiness
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.backends.postgres import backend, snapshots
+from raftq_cluster.backends.postgres import backend, connections, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.core import operations as op
@@ -90,6 +90,22 @@ async def proxy() -> AsyncIterator[CuttingProxy]:
 
 def behind(database: Database, proxy: CuttingProxy) -> Database:
     return database._replace(dsn=f"postgresql://raftq@127.0.0.1:{proxy.port}/postgres")
+
+
+async def test_connection_in_progress_follows_the_node_to_another_host(
+    database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a failover from a silent primary would also wait for ``connect_timeout``."""
+    monkeypatch.setattr(connections, "WAIT_S", 0)
+    async with CuttingProxy(proxy.server_port) as new:
+        hosts = f"127.0.0.1:{proxy.port},127.0.0.1:{new.port}"
+        dsn = f"postgresql://raftq@{hosts}/postgres?connect_timeout=600"
+        primary, new.refuses = Primary(database._replace(dsn=dsn)), True
+        (await primary.find()).close()
+        proxy.ignores, new.refuses = True, False
+        connecting = asyncio.create_task(primary.connect())
+        (await primary.find()).close()
+        (await asyncio.wait_for(connecting, ANSWER_S)).close()
 
 
 async def test_append_with_lost_response_is_logged_once(

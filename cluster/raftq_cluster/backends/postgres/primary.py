@@ -40,6 +40,7 @@ class Primary:
         self._address: Address | None = None
         self._searcher: Connection | None = None  # the result of the last ``find``
         self._followers: WeakSet[Connection] = WeakSet()
+        self._attempts: set[asyncio.Timeout] = set()  # each can abort one call of ``connect``
 
     async def find(self) -> Connection:
         """Choose the host, and return a connection to it. It is closed if ``watch`` finds a better host.
@@ -51,6 +52,8 @@ class Primary:
         host = await connections.newest_host(self.database, self._check, wait_s)
         if host.address != self._address:
             self.close_followers()
+            while self._attempts:  # the old host may be silent
+                self._attempts.pop().reschedule(0)
         self._address, self._searcher = host.address, host.connection
         self.epoch = max(self.epoch, host.rank.epoch)
         if not self.cluster_id:
@@ -68,8 +71,17 @@ class Primary:
             FAILURES, StartError: try again.
         """
         while address := self._address:
-            connection = await connections.connect_to(self.database, address)
-            await self._check(connection)
+            try:
+                async with asyncio.timeout(None) as attempt:
+                    self._attempts.add(attempt)
+                    connection = await connections.connect_to(self.database, address)
+                    await self._check(connection)
+            except TimeoutError:
+                if attempt.expired():
+                    continue
+                raise
+            finally:
+                self._attempts.discard(attempt)
             if address == self._address:
                 self._followers.add(connection)
                 return connection
