@@ -112,7 +112,8 @@ class BatchRun:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        self.state().is_in_shared_call = len(self.runs) > 1
+        for state in self.states():
+            state.is_in_shared_call = len(self.runs) > 1
         token = active_run.set(self)
         try:
             yield

@@ -174,16 +174,16 @@ def test_middleware_wraps_call_once(app, jobs, is_async):
     seen = []
 
     @app.middleware
-    def watch(job):
+    def watch(_job):
         try:
             yield
         except raftq.Reject as error:
-            seen.append((len(raftq.current_jobs()), job.is_final(error)))
+            seen.append([job.is_final(error) for job in raftq.current_jobs()])
 
     work, _ = define(app, poisoned(0, error=raftq.Reject), is_async=is_async)
     enqueue(work, range(3))
     jobs.advance("1s")
-    assert seen == [(3, False), (1, True)]
+    assert seen == [[False] * 3, [True]]
 
 
 def test_map_batches_children_of_several_workflows(app, jobs):
