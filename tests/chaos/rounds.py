@@ -19,10 +19,10 @@ from tests.chaos.cluster import ChaosCluster
 from tests.chaos.disaster import restore_under_clients
 from tests.chaos.faults.context import FaultContext, NoTargetError, ViolationError
 from tests.chaos.faults.schedule import FAULTS, Planned, chance_of
-from tests.chaos.load import BROKEN_S, Load
+from tests.chaos.load import BROKEN_S, LARGE_PRODUCERS, Load
 from tests.chaos.options import FAULT_GROUPS
 from tests.chaos.timeline import Timeline
-from tests.checkers.history import HARNESS_ERROR
+from tests.checkers.history import HARNESS_ERROR, Call
 from tests.workloads.kinds import LIMITED
 
 FINISH_S: Final = 120.0  # for what a fault has begun, a change of members say
@@ -38,11 +38,22 @@ HIDDEN: Final = {
 SETTLE_NS: Final = 2_000_000_000  # after a fault that calls may notice
 
 
-def excused_spans(spans: Sequence[Span], *, is_alone: bool) -> list[Span]:
-    """Return when a call may fail: around faults that are not ``HIDDEN``, or always if faults may overlap."""
+def excused_spans(
+    spans: Sequence[Span], large_writes: Sequence[Call] = (), *, is_alone: bool
+) -> list[Span]:
+    """Return when a call may fail: around faults that are not ``HIDDEN``, or always if faults may overlap.
+
+    Nor can a large write during ``slow`` be hidden: one part takes up to 16 s on such a link, and the log is ordered.
+    """
     if not is_alone:
         return [Span(0, sys.maxsize, "overlapping faults")]
-    return [it._replace(until_ns=it.until_ns + SETTLE_NS) for it in spans if it.fault not in HIDDEN]
+    noticed = [it for it in spans if it.fault not in HIDDEN] + [
+        it._replace(from_ns=max(it.from_ns, write.began_ns))
+        for it in spans
+        for write in large_writes
+        if it.fault == "slow" and write.began_ns < it.until_ns and write.ended_ns > it.from_ns
+    ]
+    return [it._replace(until_ns=it.until_ns + SETTLE_NS) for it in noticed]
 
 
 @dataclass
@@ -217,7 +228,8 @@ class Round:
                 self.report(
                     f"unavailable: no write was acknowledged for {gap.seconds:.1f} s during {on}"
                 )
-        excused = excused_spans(self._spans, is_alone=self._context.is_alone)
+        large_writes = [call for call in history.calls if call.client in LARGE_PRODUCERS]
+        excused = excused_spans(self._spans, large_writes, is_alone=self._context.is_alone)
         result.pauses_s = self._application.pauses_s(self._spans)
         result.counts.update(self._application.evidence(self._spans, excused))
         for finding in self._application.findings(self._spans, excused):

@@ -6,6 +6,7 @@ import pytest
 from tests.chaos.application import Application, Call
 from tests.chaos.availability import Span
 from tests.chaos.rounds import excused_spans
+from tests.checkers import history
 
 S = 1_000_000_000
 FAILED = Call("job", S, S, 6 * S, "Unavailable()", is_retryable=True)
@@ -26,6 +27,21 @@ SPLIT, OUTAGE = Span(0, 5 * S, "split"), Span(0, 40 * S, "outage")
 def test_findings_excuse_only_retryable_errors_during_outages(call, spans, kinds):
     findings = Application([call]).findings(spans, excused_spans(spans, is_alone=True))
     assert [finding.partition(":")[0] for finding in findings] == kinds
+
+
+@pytest.mark.parametrize(
+    ("fault", "write_ns", "is_excused"),
+    [("slow", S, True), ("slow", 6 * S, False), ("delay", S, False)],
+)
+def test_large_write_excuses_an_error_only_on_a_link_with_little_bandwidth(
+    fault, write_ns, is_excused
+):
+    spans, write = (
+        [Span(0, 5 * S, fault)],
+        history.Call("large1", "modify", write_ns, ended_ns=7 * S),
+    )
+    excused = excused_spans(spans, [write], is_alone=True)
+    assert any(Application([FAILED]).findings(spans, excused)) != is_excused
 
 
 def test_findings_report_repeated_work_even_after_an_outage():
