@@ -255,8 +255,11 @@ class SchedulingModel:
             self._check_members(queue, members, firsts, largest)
         # Lanes go to the back in the order of their last members. A displaced member may send its lane there too.
         self.observe()
+        may_displace = (
+            queue.order == "random" or not machine.sorts_left
+        )  # unsorted tasks are random
         for lane, turn in self._turns.items():
-            if lane.queue == queue.name and queue.order == "random":
+            if lane.queue == queue.name and may_displace:
                 self._turns[lane] = turn._replace(latest=self._clock + len(members) + 1)
         for task in members:
             self.observe(_lane_of(task))
