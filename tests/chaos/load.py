@@ -35,7 +35,7 @@ QUIET_S: Final = 20.0  # the same without: every call ends
 _SETTINGS_S: Final = 60.0
 _LIST_S: Final = 20.0
 _PAUSE_S: Final = 0.05
-LARGE_PRODUCERS: Final = ("large1", "large2")
+LARGE_PRODUCERS: Final[dict[str, type[V1Http | V1Text]]] = {"large1": V1Http, "large2": V1Text}
 
 
 class Load:
@@ -73,7 +73,7 @@ class Load:
 
     def add_large_values(self, seed: str) -> None:
         """Add a producer of large values for each protocol. Call this before ``begin``."""
-        for name, speaker in zip(LARGE_PRODUCERS, (V1Http, V1Text), strict=True):
+        for name, speaker in LARGE_PRODUCERS.items():
             self.add_client(
                 LargeProducer(self, name, Random(f"{seed}/{name}"), speaker(self._address))
             )
