@@ -54,6 +54,12 @@ def _lane_of(task: Task) -> Lane:
     return Lane(task.queue.name, task.shared.group, task.shared.started)
 
 
+def _state_of(task: Task) -> tuple[Any, ...]:
+    """Return what changes when a task is placed anew, as is a workflow with a journal that loses its expiry."""
+    expires_ms = OptionalFields(*task.shared.optional).expires_ms
+    return task, task.version, task.at, task.pos >= 0, expires_ms
+
+
 def _is_per_group(queue: Queue) -> bool:
     it = queue.effective
     has_limit = it.order == "strict" or it.max_running_per_group or it.rate_per_group
@@ -219,7 +225,7 @@ class SchedulingModel:
             queue = self._machine.queues[lane.queue]
             own = [it for it in all_tasks if it.queue is queue and it.shared.group == lane.group]
             has_limit, is_open = queue.max_running_per_group is not None, self._is_open(lane, own)
-            tasks = {(it, it.version, it.at, it.pos >= 0) for it in own if it.pos >= 0 or has_limit}
+            tasks = {_state_of(it) for it in own if it.pos >= 0 or has_limit}
             old = self._turns.get(lane)
             if old is None or lane == served:
                 turns[lane] = _Turn(now, now, tasks, is_open)
@@ -253,16 +259,16 @@ class SchedulingModel:
         require(len(set(map(batch_of, rows))) == 1, "a batch has two numbers", rows)
         if not members[0].shared.started:
             self._check_members(queue, members, firsts, largest)
-        # Lanes go to the back in the order of their last members. A displaced member may send its lane there too.
+        # Lanes go to the back in the order of their last members.
         self.observe()
-        may_displace = (
-            queue.order == "random" or not machine.sorts_left
-        )  # unsorted tasks are random
-        for lane, turn in self._turns.items():
-            if lane.queue == queue.name and may_displace:
-                self._turns[lane] = turn._replace(latest=self._clock + len(members) + 1)
         for task in members:
             self.observe(_lane_of(task))
+        # A task that needs a smaller batch can displace others, unless they are sorted. That may send any lane there too.
+        is_unsorted = queue.order == "random" or not machine.sorts_left
+        if is_unsorted and any(largest[task] < queue.batch_size for task in members):
+            for lane, turn in self._turns.items():
+                if lane.queue == queue.name:
+                    self._turns[lane] = turn._replace(latest=self._clock)
         self.observe()
         return rows
 

@@ -406,6 +406,9 @@ class _Checker:
             for name in ("version", "at", "claimant", "modified", "expired_leases")
         }
         fields = OptionalFields(*was.optional)
+        # A workflow that has got its journal after its lease had expired counts as started from the renewal on.
+        if old.journal.end and OptionalFields(*row.optional) == fields._replace(started=True):
+            lease["optional"] = row.optional
         return bool(fields.cancelled or fields.replaced) or new == old._replace(
             row=was._replace(**lease)
         )
