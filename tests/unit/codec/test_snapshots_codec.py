@@ -31,7 +31,7 @@ def test_snapshot_vectors_are_up_to_date() -> None:
 
 def test_restore_round_trips_golden_snapshot() -> None:
     machine = restore(decode_chunk(bytes.fromhex(vector["hex"])) for vector in VECTORS)
-    assert [encode_chunk(chunk) for chunk in machine.snapshot()] == [CHUNK]
+    assert encode_chunk([record for chunk in machine.snapshot() for record in chunk]) == CHUNK
     assert decode_chunk(CHUNK)[0][1] == VERSION
 
 
