@@ -55,7 +55,7 @@ def _lane_of(task: Task) -> Lane:
 
 
 def _state_of(task: Task) -> tuple[Any, ...]:
-    """Return what changes when a task is placed anew, as is a workflow with a journal that loses its expiry."""
+    """Return what changes when a task is placed again, as is a workflow with a journal that loses its expiry."""
     expires_ms = OptionalFields(*task.shared.optional).expires_ms
     return task, task.version, task.at, task.pos >= 0, expires_ms
 
