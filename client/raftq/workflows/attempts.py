@@ -38,7 +38,7 @@ from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.logs import log_failed_step
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
-from raftq.workflows.machine import Command
+from raftq.workflows.machine import UNDONE_NOTE, Command
 from raftq.workflows.values import to_raw
 
 MAX_RETRY_ERROR_CHARS: Final = 300  # the journal keeps so much of an error that is retried
@@ -298,7 +298,7 @@ class Attempt:
                 ):
                     return f"its undo has failed, and will not run again: {headline(error)}"
             else:
-                return "its undo has run"
+                return UNDONE_NOTE
             try:
                 await asyncio.sleep(self._backoff_s(failures))  # real time, like a step's timeout
             except asyncio.CancelledError:

@@ -49,6 +49,8 @@ _MAX_AWAITED: Final = 100  # signals in an entry's metadata
 _MAX_DROPPED: Final = 20  # signals whose errors are in an entry's metadata
 _MAX_REASON_CHARS: Final = 300  # of such an error
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
+# On the error of a step whose result could not be stored. Journals have it, so do not reword it.
+UNDONE_NOTE: Final = "its undo has run"
 
 Decode: TypeAlias = Callable[[Any, Any, Memo], Any]  # takes a result as JSON types, and its meta
 Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
@@ -103,6 +105,7 @@ class Command(OrderedFuture):
     must_stop = False
     can_resume = False  # whether it is a failed child workflow that a requeue can continue
     resumes = ""  # after that requeue, the id of that child
+    was_undone = False  # whether it is a failed step whose undo has run nevertheless
     is_fixed = False  # whether a timer is for a date, which a fork does not move
     is_placeholder = False  # whether a timer exists only during replay
     cancelled_at = 0  # as ``asked_at``
@@ -483,16 +486,20 @@ class WorkflowMachine:
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
         # A child that starts again would repeat the steps that the old one has done.
-        children = [it for it in failed if it.kind == "workflow" and not it.can_resume]
+        final = [it for it in failed if it.kind == "workflow" and not it.can_resume]
+        # With the same idempotency key, a step would get the result that was compensated.
+        final += [it for it in failed if it.was_undone]
         if undo := next((it for it in failed if it.row.undoes), None):  # nothing else retries it
-            failed, children = [it for it in failed if it not in children], []
-        cause = undo or self._cause_of(error) or next(iter(children), None)
+            failed, final = [it for it in failed if it not in final], []
+        cause = undo or self._cause_of(error) or next(iter(final), None)
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
         elif cause is not None:
             # A replay would deliver the cancellation before the step could begin again.
             is_cancelled = cause.number <= self._commands_before_cancel and not cause.row.undoes
-            needs_fork = bool(children) or cause not in failed or is_cancelled
+            needs_fork = bool(final) or cause not in failed or is_cancelled
+            # A fork at a later step would keep that key too.
+            cause = min([cause, *(it for it in final if it.was_undone)], key=lambda it: it.number)
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
         if undo is not None and self._body_error is not None:  # a fork must not reuse that failure
@@ -849,6 +856,10 @@ class WorkflowMachine:
     def _on_failed(self, failed: wire.Failed) -> None:
         command = self._close_unsuccessful(failed.number)
         command.can_resume = failed.can_resume
+        if command.kind == "step" and isinstance(
+            notes := failed.error.fields.get("__notes__"), list
+        ):
+            command.was_undone = UNDONE_NOTE in notes
         if self._overflow is not None and self.is_cancel_held():  # which would cancel the cleanup
             self._stopped.append(command)
         elif not command.done():

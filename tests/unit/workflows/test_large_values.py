@@ -138,6 +138,39 @@ def test_step_whose_result_is_too_large_is_undone_at_once(app, jobs, traffic, lo
     assert log == [LIMIT, LIMIT]
 
 
+@pytest.mark.parametrize("later_step_fails", [False, True])
+def test_step_that_was_undone_at_once_never_reuses_its_idempotency_key(
+    app, jobs, traffic, log, later_step_fails
+):
+    """A service would answer that key with the booking that was released."""
+    is_fixed = False
+
+    async def book() -> str:
+        log.append(raftq.current_step().key)
+        return "booking" if is_fixed else TOO_LARGE
+
+    async def pay() -> None:
+        if not is_fixed:
+            raise raftq.Reject("declined")
+
+    @app.workflow
+    async def trip(flow) -> str:
+        booking = flow.options(undo=len).step(book)
+        if later_step_fails:
+            await flow.step(pay)
+        return await booking
+
+    handle = trip.enqueue()
+    jobs.advance()
+    with pytest.raises(raftq.InvalidRequest, match="raftq fork"):
+        handle.requeue()
+    is_fixed = True
+    fork = handle.fork()
+    jobs.advance()
+    assert len(set(log)) == len(log) == 2
+    assert fork.result(0) == "booking"
+
+
 def test_job_takes_jobs_whose_results_exceed_one_response(app, jobs, traffic):
     @app.job(keep="1d")
     def part() -> str:
