@@ -244,6 +244,8 @@ class Deploys:
             spec_of(workflow).check_journal(journal, task)
         except CodeChanged as error:
             return str(error)
+        except raftq.Reject:  # its arguments are invalid
+            pass
         return ""
 
     def check(self, run: Run) -> Counter[str]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
-from raftq import AsyncClient, Client, Task
+from raftq import AsyncClient, Client, Reject, Task
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under
 from raftq.cli.progress import Progress
@@ -21,6 +21,7 @@ from raftq.jobs.definition import app_state, spec_of
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
+from raftq.jobs.serialization.codec import InvalidValue
 from raftq.jobs.serialization.json_types import decode_custom
 from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.names import dead_letter_queue, work_queue_of
@@ -39,6 +40,7 @@ class QueueReplay(NamedTuple):
     queue: str
     jobs: int  # how many were checked
     cannot_continue: dict[str, str]  # the reason, by the id of the job
+    invalid: dict[str, str]  # likewise, of those whose arguments a validator refuses
     is_workflow: bool
 
 
@@ -76,18 +78,23 @@ def _replay_queue(
 ) -> QueueReplay:
     """Replay the jobs of a function, which the new code may lack."""
     jobs, function = 0, functions.get(queue)
-    cannot_continue, is_workflow = {}, False
+    cannot_continue, invalid, is_workflow = {}, {}, False
     for tasks in _unfinished(client, queue):
         has_journals = isinstance(function, Workflow)
         journals = bridge_of(client).run(partial(_journals, tasks)) if has_journals else {}
         for task in tasks:
-            if why := _mismatch(client, functions, task, journals.get(task.id, [])):
-                is_dead = task.queue != queue
+            is_dead, why = task.queue != queue, ""
+            try:
+                why = _mismatch(client, functions, task, journals.get(task.id, []))
+            except Reject as error:
+                if not is_dead:
+                    invalid[task.id] = str(error)
+            if why:
                 cannot_continue[task.id] = f"after a requeue, {why}" if is_dead else why
         jobs += len(tasks)
         is_workflow |= any(task.kind == "workflow" for task in tasks)
         progress.add(len(tasks))
-    return QueueReplay(queue, jobs, cannot_continue, is_workflow)
+    return QueueReplay(queue, jobs, cannot_continue, invalid, is_workflow)
 
 
 def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:
@@ -111,7 +118,11 @@ async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[Jo
 
 
 def _mismatch(client: Client, functions: Functions, task: Task, journal: list[JournalEntry]) -> str:
-    """Return why the code could not continue a job or workflow, or the failed children that it resumes; or ""."""
+    """Return why the code could not continue a job or workflow, or the failed children that it resumes; or "".
+
+    Raises:
+        Reject: a validator refuses the arguments. The deployed code may do so too, for example because a date has passed.
+    """
     function = functions.get(task.queue) or functions.get(work_queue_of(task.queue))
     if function is None:
         return "the code has no such function"
@@ -127,6 +138,8 @@ def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Jo
         else:
             refuse_workflow(function, task)
             spec_of(function).arguments.decode(task.value, decode)
+    except InvalidValue as error:
+        raise Reject(f"an argument is invalid: {error}") from error
     except (CodeChanged, TypeError) as error:
         return str(error)
     for child in [it for id_ in resumed for it in client.tasks(id=id_)]:

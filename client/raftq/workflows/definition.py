@@ -250,7 +250,12 @@ class WorkflowSpec(JobSpec):
         return fields
 
     def check_journal(self, entries: Sequence[wire.JournalEntry], task: Task) -> Sequence[str]:
-        """Return the ids of the failed children that this code would resume. Raise CodeChanged if it could not continue."""
+        """Return the ids of the failed children that this code would resume.
+
+        Raises:
+            CodeChanged: this code could not continue the workflow.
+            Reject: it has not started, and a validator refuses its arguments.
+        """
         self._inspect_once()
         machine = WorkflowMachine(self.body, task.id, task.key)
         try:
@@ -261,8 +266,6 @@ class WorkflowSpec(JobSpec):
             if not machine.has_started() and job_state.JOBS not in job_state.header_of(task):
                 self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
             return [command.resumes for command in machine.pending if command.resumes]
-        except Reject:  # a validator refuses its arguments, for which no release is to blame
-            return []
         finally:
             machine.close()
 

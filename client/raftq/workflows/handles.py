@@ -1,7 +1,7 @@
 """The class ``WorkflowHandle``: signal, update, cancel, read, requeue, fork and check a workflow."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol, TypeVar, cast
@@ -273,7 +273,10 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await read_journal(client, task.id)
-        cast(Replayable, spec_of(self.function)).check_journal(entries, task)
+        with suppress(
+            Reject
+        ):  # a validator refuses its arguments, for which no release is to blame
+            cast(Replayable, spec_of(self.function)).check_journal(entries, task)
 
     # The public methods.
     asend = awaitable_method(_send)

@@ -153,3 +153,24 @@ def pay(flow, how: str) -> None:
     ran = check(("@app.job", code.replace("charge", name) + "@app.job"))
     is_reported = name == "renamed" and how != "compensated"
     assert (ran.code, handle.id in ran.out) == (2 * is_reported, is_reported), ran
+
+
+@pytest.mark.parametrize(
+    ("decorator", "flow"), [("job", ""), ("workflow", "flow, ")], ids=["job", "workflow"]
+)
+def test_check_against_warns_about_invalid_arguments_without_blaming_the_code(
+    check, monkeypatch, decorator, flow
+):
+    code = f"""
+import pydantic
+
+@app.{decorator}
+def book({flow}seats: pydantic.PositiveInt) -> None: ...
+"""
+    monkeypatch.setattr(app, "functions", dict(app.functions))
+    exec(code.replace("pydantic.PositiveInt", "int"), {"app": app})
+    handle = app.functions["/shop/book"].enqueue(0)
+    ran = check(("@app.job", code + "@app.job"))
+    assert ran.code == 1, ran
+    assert "an argument is invalid: seats" in ran.out
+    assert handle.id in ran.out

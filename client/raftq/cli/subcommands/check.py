@@ -254,6 +254,13 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
                 )
             message = f"{replay.queue}: {why} ({noun} that could not continue: {len(reasons)}, such as {id_})"
             findings.append(Finding(CRITICAL, message, next_step=f"{advice}; see raftq get {id_}"))
+        if reasons := replay.invalid:
+            id_, why = next(iter(reasons.items()))
+            message = (
+                f"{replay.queue}: {why} (would be dead-lettered: {len(reasons)}, such as {id_})"
+            )
+            advice = f"if this release has changed the validator, accept the old arguments; see raftq get {id_}"
+            findings.append(Finding(WARNING, message, next_step=advice))
     jobs = sum(replay.jobs for replay in replays)
     return Report(findings, f"the code is compatible with all unfinished jobs ({jobs} checked)")
 
