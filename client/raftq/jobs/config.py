@@ -11,7 +11,7 @@ from raftq.wire.documents import MAX_BATCH_SIZE, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
 from raftq.wire.names import POOL_PATTERN
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
-from raftq.worker.exceptions import Reject, RetryError
+from raftq.worker.exceptions import Reject, RetryError, Snooze
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.worker import MAX_ATTEMPTS
 
@@ -112,8 +112,10 @@ class JobConfig:
 
     def is_retryable(self, error: BaseException | None) -> bool:
         """Return whether a job or step is retried after this error, if it has attempts left. Never raises."""
-        if isinstance(error, RetryError | WorkTimeoutError):
+        if isinstance(error, RetryError | WorkTimeoutError | Snooze):  # the last only in a group
             return True
+        if type(error) is ExceptionGroup:
+            return all(map(self.is_retryable, error.exceptions))
         if isinstance(error, Reject) or not isinstance(error, self.retry_on):
             return False
         try:

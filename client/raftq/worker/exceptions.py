@@ -4,10 +4,12 @@ The subclasses of ``Reject`` and ``Snooze`` are internal: only jobs and workflow
 these exceptions inside an exception group.
 """
 
-from typing import Literal
+from typing import Final, Literal
 
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import Duration, duration_ms
+
+_SCOPES: Final = ("job", "group", "queue")  # of a snooze, the narrowest first
 
 
 class RetryError(Exception):
@@ -65,7 +67,7 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     def __init__(
         self, delay: Duration, *, reason: str = "", scope: Literal["job", "group", "queue"] = "job"
     ) -> None:
-        if scope not in ("job", "group", "queue"):
+        if scope not in _SCOPES:
             raise ValueError(f'scope= is "job", "group" or "queue", not {scope!r}')
         super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
@@ -93,8 +95,21 @@ class FatalWorkerError(Exception):
     """Raise this to stop the worker with an error. The task is ready again when its lease expires."""
 
 
+def errors_in(error: BaseException) -> list[BaseException]:
+    """Return the errors of an ``ExceptionGroup`` at any depth, or else the error itself. A subclass counts as one."""
+    if type(error) is not ExceptionGroup:
+        return [error]
+    return [it for member in error.exceptions for it in errors_in(member)]
+
+
 def only_error(error: BaseException) -> BaseException:
-    """Unwrap an exception group with a single error, because ``asyncio.TaskGroup`` always raises a group."""
+    """Unwrap an exception group with a single error, because ``asyncio.TaskGroup`` always raises a group.
+
+    Concurrent calls are often throttled together. So a group of snoozes counts as the longest one of the widest scope.
+    """
+    errors = errors_in(error)
+    if len(snoozes := [it for it in errors if isinstance(it, Snooze)]) == len(errors):
+        return max(snoozes, key=lambda it: (_SCOPES.index(it.scope), it.delay_ms))
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

@@ -164,6 +164,42 @@ def test_job_honors_reject_and_snooze_from_task_group(jobs: InMemoryApp, order: 
     assert (status.state, status.error) == expected
 
 
+@pytest.mark.parametrize("kind", ["job", "step"])
+@pytest.mark.parametrize(
+    ("errors", "minutes"),
+    [
+        ([raftq.Snooze("1m"), raftq.Snooze("1h")], [60]),
+        ([ConnectionError(), TimeoutError()], [0]),
+        ([ConnectionError(), ExceptionGroup("", [raftq.Snooze("1h"), OSError()])], [0]),
+        ([ConnectionError(), KeyError()], []),
+        ([ConnectionError(), raftq.Reject()], []),
+    ],
+)
+def test_exception_group_is_retried_if_all_of_its_errors_are(
+    kind: str, errors: list[Exception], minutes: list[int]
+) -> None:
+    fanning, times_ms = App("/fanning"), list[int]()
+    options: dict[str, Any] = {"retry_on": OSError, "backoff": "1s"}
+
+    def call() -> None:
+        times_ms.append(running.queue.clock.time_ms())
+        if len(times_ms) == 1:
+            raise ExceptionGroup("calls", errors)
+
+    def flow_of_calls(flow: raftq.Flow) -> None:
+        flow.step(call)
+
+    function: Any = (
+        fanning.job(**options)(call)
+        if kind == "job"
+        else fanning.workflow(**options)(flow_of_calls)
+    )
+    with InMemoryApp(fanning) as running:
+        function.enqueue()
+        running.advance("2h")
+    assert [(ms - times_ms[0]) // 60_000 for ms in times_ms[1:]] == minutes
+
+
 def test_inline_async_job_can_snooze() -> None:
     other = App("/inline")
 
