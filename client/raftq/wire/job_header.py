@@ -15,6 +15,7 @@ from raftq.wire.documents import Id, TimeMs
 HEADER: Final = "#"
 META: Final = "meta"
 VALIDATED: Final = "validated"
+ARGUMENT_FIELDS: Final = (META, VALIDATED)  # a copy of the arguments needs them too
 # A job with a larger value gets a new header through ``Change.job_header``. Writing it whole spares each read the merge.
 MAX_REWRITTEN_BYTES: Final = 64 * 2**10
 

@@ -17,7 +17,7 @@ from msgspec import DecodeError, Raw, Struct, field, json
 
 from raftq.wire.formats import has_more_items
 from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
-from raftq.wire.job_header import HEADER
+from raftq.wire.job_header import ARGUMENT_FIELDS, HEADER
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.backends.task_data import task_data
@@ -99,6 +99,7 @@ class _Header(Struct):
     omitted: Any = ""
     jobs: list[str] = field(default_factory=list)
     meta: Raw = Raw()
+    validated: Raw = Raw()
 
 
 _NO_CONTENTS: Final = ("", "", "", "", "", 0)  # of an attempt
@@ -218,8 +219,8 @@ def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
             return value, _NO_HEADER
         if (header := _header_in(bytes(members.pop(HEADER, b"")))) is not _NO_HEADER:
             details.parents = [id_[:_MAX_PARENT_CHARS] for id_ in header.jobs[:_MAX_PARENTS]]
-            if header.meta:  # they belong to the arguments
-                members[HEADER] = Raw(b'{"meta":%b}' % bytes(header.meta))
+            if kept := {name: it for name in ARGUMENT_FIELDS if (it := getattr(header, name))}:
+                members[HEADER] = Raw(json.encode(kept))
             return json.encode(members), header
     return value, _NO_HEADER
 

@@ -134,6 +134,23 @@ def test_replay_gets_value_of_first_validation(app, jobs, log, hint, json, sourc
         assert (log[-1].price.cents, log[-1].model_fields_set) == (119, {"day", "price"})
 
 
+@pytest.mark.parametrize("keep", [None, "1d"], ids=["from the history", "from the kept job"])
+def test_rerun_of_child_keeps_validated_arguments(app, jobs, log, keep):
+    @app.job(keep=keep)
+    def charge(price: Price) -> None:
+        log.append(price.cents)
+
+    @app.workflow
+    async def order(flow, price: Price) -> None:
+        await flow.child(charge, price)
+
+    order.enqueue({"cents": 100})
+    jobs.advance()
+    app.client.rerun(app.client.search_history(charge.queue).records[0].id)
+    jobs.advance()
+    assert log == [119, 119]
+
+
 def test_workflow_passes_on_model_whose_date_has_passed(app, jobs):
     slot, ask = Slot.model_construct(start=PAST), raftq.Signal("ask", None, reply=Slot)
 

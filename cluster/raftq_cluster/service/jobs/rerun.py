@@ -15,7 +15,7 @@ from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.formats import Format
 from raftq.wire.history import Record, SearchRequest
-from raftq.wire.job_header import HEADER
+from raftq.wire.job_header import ARGUMENT_FIELDS, HEADER
 from raftq.wire.names import is_done_queue, role_of
 from raftq.wire.sizes import LISTED_BYTES
 from raftq_cluster.core import operations as op
@@ -133,8 +133,8 @@ def _like_task(task: wire.Task) -> wire.Insert:
     if header := fields_of(arguments.pop(HEADER, b"")):
         if "jobs" in header:
             raise _cannot_run(task.id, _HAS_JOBS)
-        meta = {HEADER: {"meta": header["meta"]}} if "meta" in header else {}
-        insert.value = Raw(json.encode(arguments | meta))
+        kept = {name: header[name] for name in ARGUMENT_FIELDS if name in header}
+        insert.value = Raw(json.encode(arguments | ({HEADER: kept} if kept else {})))
     if task.key and not task.replaced:
         insert.key, insert.if_key_exists = task.key, "replace"
     return insert

@@ -14,7 +14,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import Format, value_from_json
 from raftq.wire.history import Record
-from raftq.wire.job_header import HEADER
+from raftq.wire.job_header import ARGUMENT_FIELDS, HEADER
 from raftq.wire.journal import forks, signals
 from raftq.wire.journal.entries import (
     FORK_OF,
@@ -40,7 +40,7 @@ from raftq_cluster.service.workflows.status import ended_text, status_text
 _JSON_FIELDS: Final = ("arguments", "progress", "reply", "result", "types", "value")
 _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
 _FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
-_FORKED_FIELDS: Final = ("meta", "validated", "jobs")  # of the header
+_FORKED_FIELDS: Final = (*ARGUMENT_FIELDS, "jobs")  # of the header
 _decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
 
 T = TypeVar("T")
