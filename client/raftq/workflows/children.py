@@ -63,7 +63,7 @@ def refusal_of(command: Command, *, needs_held_slot: bool) -> RaftqError:
         return DependencyError(f"the key of the child is in use in {command.row.name}")
     return MisuseError(
         f"the child could wait forever for a slot of {call.insert.queue} that this workflow or its ancestor holds: give it"
-        f" another group, with {call.function.name}.options(group=…), or if the limit is max_running, raise that"
+        f" another group, with {call.function.name}.options(group=…), and use max_running_per_group instead of max_running"
     )
 
 

@@ -345,7 +345,7 @@ class AsyncFlow(BaseFlow):
 
         It inherits this workflow's ``group`` and ``priority``, unless its options name others. The future raises
         ``MisuseError`` if the child needs a slot that this workflow or an ancestor holds, as in a recursion with
-        ``max_running_per_group``.
+        ``max_running`` or ``max_running_per_group``.
 
         Cancelling the future, or this workflow, cancels the child. The future raises ``ChildCancelled`` if someone else
         has cancelled or deleted it, or it has expired; ``DependencyError`` if its ``key`` is in use; and ``TypeError``

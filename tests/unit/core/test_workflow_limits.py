@@ -220,7 +220,7 @@ def test_lease_that_a_cancellation_ends_at_once_takes_no_rate_token():
         ({"order": "strict"}, "g", True),
         ({"max_running_per_group": 1}, "other", False),
         ({"max_running": 1}, "other", True),
-        ({"max_running": 2}, "g", False),
+        ({"max_running": 2}, "g", True),  # another workflow can take the other slot, and wait too
     ],
 )
 def test_child_that_needs_slot_of_its_ancestor_is_refused(
