@@ -47,8 +47,10 @@ def squares():
 
 squares()
 """
+# Wagtail 8.1.1 enqueues several index tasks for a new page. With SQLite, each looks for the page's entry and then inserts
+# it (``add_items`` in modelsearch), so the second of two concurrent ones raises IntegrityError. Its retry succeeds.
 SETTINGS = """
-TASKS = {"default": {"BACKEND": "raftq.django.RaftqBackend"}}
+TASKS = {"default": {"BACKEND": "raftq.django.RaftqBackend", "OPTIONS": {"attempts": 3}}}
 DATABASES["default"]["OPTIONS"] = {
     "init_command": "PRAGMA journal_mode=WAL", "transaction_mode": "IMMEDIATE", "timeout": 60,
 }
