@@ -112,7 +112,14 @@ async def test_restore_from_pg_dump(site: Site, restarts: bool) -> None:
     if restarts:
         restart(site.pair.primary)
         site.start_nodes()
-    assert site.shell(command_in("postgres.md", "pg_restore --clean"))
+    restore = command_in("postgres.md", "pg_restore --clean")
+    if not site.shell(f"{restore} 2>errors"):  # the manual says to stop the nodes after a deadlock
+        assert "deadlock detected" in (site.folder / "errors").read_text()
+        site.has_tasks(TASKS + 50)
+        for node in site.nodes:
+            node.kill()
+        assert site.shell(restore)
+        site.start_nodes()
     site.has_tasks(TASKS)
     site.fill(range(TASKS, TASKS + 1))
     site.has_tasks(TASKS + 1)
