@@ -115,9 +115,13 @@ class Gate(asyncio.BufferedProtocol):
             return
         self._budget.allow_handshake()
         self._loop.call_soon(self._wrap_tls)  # when ``start_tls`` has taken over the socket
-        transport = await self._loop.start_tls(
-            self._socket, _Decrypted(self), context, server_side=True, **options
-        )
+        try:
+            transport = await self._loop.start_tls(
+                self._socket, _Decrypted(self), context, server_side=True, **options
+            )
+        except asyncio.CancelledError:
+            self._socket.abort()  # if the handshake has just ended, TLS would wait for the client to close
+            raise
         if transport is not None and not self._is_closed:
             self._transport, self._protocol = transport, factory()
             self._protocol.connection_made(transport)

@@ -20,6 +20,7 @@ from tests.support.in_process import http_node, text_node
 from tests.support.in_process.http_node import request
 
 from raftq.cli.certificates import CertificateAuthority
+from raftq_cluster.dialects.entroq import grpc_connection  # noqa: F401 - or a test would time its import
 from raftq_cluster.net.anonymous_budget import AnonymousBudget, Gate
 from raftq_cluster.servers.tls import TlsFiles, context_of
 
@@ -172,3 +173,19 @@ async def test_gate_forgets_connection_that_is_reset_while_it_waits() -> None:
     assert transport.resume_reading.called
     assert not logs
     assert not protocol.data_received.called
+
+
+@pytest.mark.asyncio
+async def test_gate_aborts_connection_whose_handshake_is_cancelled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Seen with uvloop 0.24: if the handshake has just ended, a cancelled ``start_tls`` leaves the socket open."""
+    start_tls = Mock(side_effect=asyncio.CancelledError)
+    monkeypatch.setattr(asyncio.get_running_loop(), "start_tls", start_tls)
+    transport, gate = Mock(), Gate(AnonymousBudget(), None)
+    transport.get_extra_info.return_value = None
+    transport.is_closing.return_value = False
+    gate.connection_made(transport)
+    with pytest.raises(asyncio.CancelledError):
+        await gate.start_tls(Mock(), Mock())
+    assert transport.abort.called
