@@ -222,7 +222,8 @@ async def fill(node: Any, place: str) -> None:
         ("claim", {"queues": ["Q"], "claimant": "me", "lease_ms": 60_000}),
         ("modify", {"inserts": [workflow, {"queue": "Q", "id": failed["id"]}]}),
         ("modify", {"changes": [{**failed, "queue": "Q/err", "err": "E: x"}]}),
-        ("modify", {"inserts": [{"queue": "Q", "after": ["T"]}]}),
+        # A random id, once deleted, could raise the first version of a later task.
+        ("modify", {"inserts": [{"queue": "Q", "id": f"a{place[1:]}", "after": ["T"]}]}),
         ("modify", {"doc_inserts": [{"namespace": "Q", "id": "D", "key": "k"}]}),
         ("modify", {"inserts": [{"queue": f"{place}/schedules", "id": "S", "value": schedule}]}),
         ("claim", {"queues": ["Q/none"], "claimant": "w", "wait_ms": 1}),
