@@ -273,9 +273,8 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await read_journal(client, task.id)
-        with suppress(
-            Reject
-        ):  # a validator refuses its arguments, for which no release is to blame
+        # If a validator refuses its arguments, no release is to blame.
+        with suppress(Reject):
             cast(Replayable, spec_of(self.function)).check_journal(entries, task)
 
     # The public methods.
