@@ -21,7 +21,7 @@ from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
 from raftq.worker.completions import DONE, Completion, with_lists
 from raftq.worker.error_text import format_error, truncate
-from raftq.worker.exceptions import CannotContinue, Reject, RetryError, errors_in
+from raftq.worker.exceptions import CannotContinue, Reject, RetryError, Snooze, errors_in
 
 _log = logging.getLogger("raftq.worker")
 
@@ -73,10 +73,15 @@ class RetryPolicy:
     def after_raise(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after the handler has raised any error but Snooze, StopWorker or FatalWorkerError."""
         if isinstance(error, RetryError | Reject) or (
-            all(isinstance(it, self.retry_on) for it in errors_in(error)) and self.retry_if(error)
+            all(map(self._is_retryable, errors_in(error))) and self.retry_if(error)
         ):
             return self.retry_or_move(task, error)
         return self.give_up(task, error)
+
+    def _is_retryable(self, error: BaseException) -> bool:
+        return isinstance(error, (RetryError, Snooze, *self.retry_on)) and not isinstance(
+            error, Reject
+        )
 
     def give_up(self, task: Task, error: BaseException) -> Completion:
         """Dead-letter a task at once, because a retry would repeat the work and fail in the same way."""

@@ -2,10 +2,11 @@
 
 import pytest
 
-from raftq import Insert, Modification, Reject, RetryError, Target, Task
+from raftq import Insert, Modification, Reject, RetryError, Snooze, Target, Task
 from raftq.transport.backoff import Backoff
 from raftq.worker.completions import Completion, release
 from raftq.worker.error_text import MAX_ERR_BYTES, format_error
+from raftq.worker.exceptions import only_error
 from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
 
 
@@ -123,6 +124,28 @@ def test_retry_or_move_counts_attempt_for_non_retryable_error():
     ):
         change = change_in(verdict)
         assert (verdict.kind, change.queue, change.attempt) == ("moved", "q/err", 2)
+
+
+@pytest.mark.parametrize(
+    ("retry_on", "other", "kind"),
+    [
+        (OSError, TimeoutError(), "retried"),
+        (OSError, RetryError(), "retried"),
+        (OSError, Snooze("1m"), "retried"),
+        (OSError, KeyError(), "moved"),
+        (BaseException, Reject(), "moved"),
+        (BaseException, ExceptionGroup("", [OSError(), Reject()]), "moved"),
+    ],
+)
+def test_exception_group_is_retried_if_all_of_its_errors_are(retry_on, other, kind):
+    group = ExceptionGroup("calls", [ConnectionError(), other])
+    assert policy(retry_on=(retry_on,)).after_raise(task(), group).kind == kind
+
+
+def test_group_of_snoozes_counts_as_longest_of_widest_scope():
+    widest = Snooze("2s", scope="queue")
+    others = [Snooze("1h"), Snooze("1m", scope="group"), Snooze("1s", scope="queue")]
+    assert only_error(ExceptionGroup("calls", [*others, widest])) is widest
 
 
 def test_dead_letter_queue_of_accepts_mapping_or_function():
