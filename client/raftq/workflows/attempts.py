@@ -38,7 +38,7 @@ from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.logs import log_failed_step
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
-from raftq.workflows.machine import UNDONE_NOTE, Command
+from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
 MAX_RETRY_ERROR_CHARS: Final = 300  # the journal keeps so much of an error that is retried
@@ -269,9 +269,11 @@ class Attempt:
             return wire.Done(command.number, await self._checked(encoded), meta or None)
         except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
             error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
-            if command.prepare_undo is not None:
-                error.add_note(await self._undo_now(command.prepare_undo, result))
-            return self._failed(error)
+            if command.prepare_undo is None:
+                return self._failed(error)
+            problem = await self._undo_now(command.prepare_undo, result)
+            error.add_note(problem or "its undo has run")
+            return self._failed(error, was_undone=not problem)
 
     async def _checked(self, result: object) -> Raw:
         """Return an encoded result as JSON. Raise as ``to_raw`` if the node would refuse it."""
@@ -284,7 +286,7 @@ class Attempt:
         return text
 
     async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
-        """Run the undo of a step whose result is only in memory, with the step's retries. Return a note on its outcome."""
+        """Run the undo of a step whose result is only in memory, with the step's retries. Return its failure, if any."""
         failures, key = 0, f"{self._command.key}.undo"
         self._deadlines = None
         while True:
@@ -298,7 +300,7 @@ class Attempt:
                 ):
                     return f"its undo has failed, and will not run again: {headline(error)}"
             else:
-                return UNDONE_NOTE
+                return ""
             try:
                 await asyncio.sleep(self._backoff_s(failures))  # real time, like a step's timeout
             except asyncio.CancelledError:
@@ -404,9 +406,9 @@ class Attempt:
         self._log_failure(error, pause_ms)
         return wire.Retry(number, pause_ms, headline(error)[:MAX_RETRY_ERROR_CHARS])
 
-    def _failed(self, error: BaseException) -> wire.Failed:
+    def _failed(self, error: BaseException, *, was_undone: bool = False) -> wire.Failed:
         self._log_failure(error, None)
-        return wire.Failed(self._command.number, store_error(error))
+        return wire.Failed(self._command.number, store_error(error), was_undone=was_undone)
 
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
         if self._on_end is not None:  # otherwise it was abandoned, and logged then

@@ -49,8 +49,6 @@ _MAX_AWAITED: Final = 100  # signals in an entry's metadata
 _MAX_DROPPED: Final = 20  # signals whose errors are in an entry's metadata
 _MAX_REASON_CHARS: Final = 300  # of such an error
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
-# On the error of a step whose result could not be stored. Journals have it, so do not reword it.
-UNDONE_NOTE: Final = "its undo has run"
 
 Decode: TypeAlias = Callable[[Any, Any, Memo], Any]  # takes a result as JSON types, and its meta
 Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
@@ -498,8 +496,6 @@ class WorkflowMachine:
             # A replay would deliver the cancellation before the step could begin again.
             is_cancelled = cause.number <= self._commands_before_cancel and not cause.row.undoes
             needs_fork = bool(final) or cause not in failed or is_cancelled
-            # A fork at a later step would keep that key too.
-            cause = min([cause, *(it for it in final if it.was_undone)], key=lambda it: it.number)
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
         if undo is not None and self._body_error is not None:  # a fork must not reuse that failure
@@ -856,10 +852,7 @@ class WorkflowMachine:
     def _on_failed(self, failed: wire.Failed) -> None:
         command = self._close_unsuccessful(failed.number)
         command.can_resume = failed.can_resume
-        if command.kind == "step" and isinstance(
-            notes := failed.error.fields.get("__notes__"), list
-        ):
-            command.was_undone = UNDONE_NOTE in notes
+        command.was_undone = failed.was_undone
         if self._overflow is not None and self.is_cancel_held():  # which would cancel the cleanup
             self._stopped.append(command)
         elif not command.done():

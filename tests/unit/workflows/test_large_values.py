@@ -165,6 +165,9 @@ def test_step_that_was_undone_at_once_never_reuses_its_idempotency_key(
     with pytest.raises(raftq.InvalidRequest, match="raftq fork"):
         handle.requeue()
     is_fixed = True
+    if later_step_fails:  # so the first step was still open at the second
+        with pytest.raises(ValueError, match="step 1 was compensated"):
+            handle.fork(step=2)
     fork = handle.fork()
     jobs.advance()
     assert len(set(log)) == len(log) == 2

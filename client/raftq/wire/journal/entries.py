@@ -228,6 +228,8 @@ class Failed(CommandEvent):
     can_resume: bool = False
     ran: tuple[int, int] | None = None
     """As in :class:`Done`."""
+    was_undone: bool = False
+    """The step has run, but its result could not be stored, so it was compensated at once."""
 
 
 class Stopped(CommandEvent):

@@ -161,7 +161,12 @@ def _obstacles(entries: Sequence[JournalEntry], step: int) -> Iterator[Obstacle]
         if isinstance(event, wire.Redo) and event.numbers:  # it would get a new idempotency key
             yield Obstacle(min(event.numbers), "has failed")
     ended = {event.number for event in _events_of(entries) if isinstance(event, _FAILURES)}
+    undone = {
+        it.number for it in _events_of(entries) if isinstance(it, wire.Failed) and it.was_undone
+    }
     for number in _open_numbers([*cut.head, *cut.tail]):
+        if number in undone:  # it would run again with the idempotency key of the compensated work
+            yield Obstacle(number, "was compensated")
         # A second child would repeat what the first has done, or is still doing.
         kind = rows[number - 1].kind
         if kind == "workflow" or (kind in ("job", "enqueue") and number not in ended):
