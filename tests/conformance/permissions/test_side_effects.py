@@ -50,6 +50,16 @@ async def test_ack_of_child_needs_change(tokens: Tokens) -> None:
     assert isinstance(await settle(worker, dialect.ACK, serial), Settled)
 
 
+async def test_rerun_that_skips_validation_needs_change(tokens: Tokens) -> None:
+    owner, operator = tokens(ALL), tokens("read,insert:/shop/*")
+    for id_, value in {"plain": {}, "child": {"price": 1, "#": {"validated": ["price"]}}}.items():
+        await insert(owner, f"{CHECK}/done/gc=0", id_, value=value, delay_ms=60_000)
+    assert (await ask(operator, "rerun", id="plain")).queue == CHECK
+    with pytest.raises(Refusal, match="needs the permission change"):
+        await ask(operator, "rerun", id="child")
+    assert (await ask(owner, "rerun", id="child")).queue == CHECK
+
+
 async def test_consumer_settles_plain_task_but_cannot_reschedule_it(tokens: Tokens) -> None:
     consumer = tokens(CONSUMER)
     await insert(tokens(ALL), CHECK, "t")
