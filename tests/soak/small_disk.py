@@ -23,6 +23,8 @@ async def fill(traffic: Traffic, context: FaultContext, chance: Random) -> None:
     cluster, node = context.cluster, context.cluster.nodes[NODE]
 
     async def has_noticed() -> bool:
+        # At each look, because a snapshot that was under way may free the log before it.
+        await asyncio.to_thread(node.disk.fill, left_bytes)
         return not node.is_meant or await _is_reported_full(cluster)
 
     async def has_recovered() -> bool:
@@ -37,7 +39,6 @@ async def fill(traffic: Traffic, context: FaultContext, chance: Random) -> None:
     context.note(f"{NODE} ({role}) has {left_bytes >> 20} MiB free")
     node.is_full = True
     try:
-        await asyncio.to_thread(node.disk.fill, left_bytes)
         began_s = time.monotonic()
         is_noticed = await _within(_FULL_S, has_noticed)
         await asyncio.sleep(began_s + _FULL_S - time.monotonic())
