@@ -4,7 +4,7 @@ Applying an entry never waits for the history. If the buffer is full, its oldest
 the span of the log that it stands for, so the store sees a gap wherever spans do not meet.
 
 Large values must neither fill the buffer nor be loaded from disk without a limit. So while the buffer is half full, each
-prefix can add only a few of them between two writes. Its other events lose their contents.
+prefix can add only a few of them between two writes. Its other large events lose their contents.
 """
 
 from collections import Counter, deque
@@ -29,6 +29,9 @@ MAX_BURST_BYTES: Final = 2 * 2**20  # that a prefix can add to a half-full buffe
 OMITTED: Final = Stored(0)  # stands for a value that the buffer had no capacity for
 _OMITTED_RESULT: Final = b'{"omitted":"the node could not write the history fast enough"}'
 _EVENT_BYTES: Final = 700  # the memory of an event without its values
+_SMALL_BYTES: Final = (
+    4_096  # an event up to this size keeps its contents: omitting them would save little
+)
 
 
 class Entry(NamedTuple):
@@ -86,10 +89,11 @@ class Recorder:
         size_bytes, result = self.size_bytes, []
         for event in events:
             event_bytes, fits = _size_of(event), True
-            if size_bytes + event_bytes > MAX_BUFFER_BYTES // 2:
+            if event_bytes > _SMALL_BYTES and size_bytes + event_bytes > MAX_BUFFER_BYTES // 2:
                 prefix = prefix_of(event.before.queue)
-                self._bursts[prefix] += event_bytes
-                fits = self._bursts[prefix] <= MAX_BURST_BYTES and size_bytes < MAX_BUFFER_BYTES
+                burst_bytes = self._bursts[prefix] + event_bytes
+                if fits := burst_bytes <= MAX_BURST_BYTES and size_bytes < MAX_BUFFER_BYTES:
+                    self._bursts[prefix] = burst_bytes
             result.append(event if fits else _without_contents(event))
             size_bytes += event_bytes if fits else _EVENT_BYTES
         return result
