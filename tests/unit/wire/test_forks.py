@@ -29,6 +29,7 @@ START, SIGNAL = Start(Raw(b"{}"), "old"), Signal("go", Raw(b"1"))
 STEP, JOB, CHILD = (Row(kind, "f", {}) for kind in ("step", "job", "workflow"))
 TIMER, TIMEOUT = Row("timer", "", 9), Row("timer", "timeout", 9)
 UNDO_1 = Row("step", "undo", {}, undoes=1)
+UNDONE_1 = Failed(1, StoredError([], ""), was_undone=True)
 
 
 def failed(number):
@@ -92,6 +93,8 @@ def test_default_step_after_a_cancellation_is_a_failed_step_only_if_it_has_ended
         (COMPENSATED, 4, (1, "was compensated")),
         (journal([START, STEP], [failed(1)], [REDO_1]), 2, (1, "has failed")),
         (journal([START, STEP], [failed(1)], [REDO_1], [STEP]), 2, None),
+        (journal([START, STEP, STEP], [UNDONE_1]), 2, (1, "was compensated")),
+        (journal([START, STEP], [UNDONE_1, STEP]), 2, None),
         (journal([START, CHILD, STEP], [Done(1)]), 2, None),
         (journal([START, CHILD, STEP], [failed(1)]), 2, (1, "is a child that has not succeeded")),
     ],
