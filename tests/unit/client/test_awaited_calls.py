@@ -158,7 +158,8 @@ async def test_acall_closes_client_with_its_loop(client, run):
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 async def test_acall_frees_client_of_loop_that_was_closed_without_shutdown(client):
     loop = asyncio.new_event_loop()
-    own = weakref.ref(await asyncio.to_thread(loop.run_until_complete, own_client(client)))
+    # The thread returns only a weak reference, because it may still hold its result after the await.
+    own = await asyncio.to_thread(lambda: weakref.ref(loop.run_until_complete(own_client(client))))
     loop.close()
     await put(client)
     gc.collect()
