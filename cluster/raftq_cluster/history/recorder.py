@@ -29,9 +29,8 @@ MAX_BURST_BYTES: Final = 2 * 2**20  # that a prefix can add to a half-full buffe
 OMITTED: Final = Stored(0)  # stands for a value that the buffer had no capacity for
 _OMITTED_RESULT: Final = b'{"omitted":"the node could not write the history fast enough"}'
 _EVENT_BYTES: Final = 700  # the memory of an event without its values
-_SMALL_BYTES: Final = (
-    4_096  # an event up to this size keeps its contents: omitting them would save little
-)
+# An event up to this size keeps its contents, because omitting them would save little.
+_SMALL_BYTES: Final = 4_096
 
 
 class Entry(NamedTuple):
