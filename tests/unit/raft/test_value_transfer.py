@@ -1,6 +1,7 @@
 """Snapshots whose values are on disk, from a leader's files to a follower's."""
 
 import asyncio
+import weakref
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -13,10 +14,12 @@ from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put
 from tests.support.virtual.snapshot_pair import MEMBERS, SEGMENT_BYTES, Follower, machine_with
 
+from raftq_cluster.backends.garbage_collection import gc_paused
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.snapshots import outgoing
 from raftq_cluster.backends.raft.snapshots.outgoing import OutgoingSnapshot
 from raftq_cluster.backends.raft.snapshots.receiver import PAUSE_S
+from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotStore
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.codec.snapshots import encode_local_chunk
@@ -122,6 +125,33 @@ async def test_outgoing_snapshot_continues_at_any_offset(monkeypatch: pytest.Mon
     leader.transfer.close()
     await leader.node.backend.stop()
     assert leader.node.disk.opened == []
+
+
+async def test_transfer_that_has_ended_is_freed_without_the_garbage_collector() -> None:
+    """Its buffer has megabytes, and a node with a large state runs no full collection."""
+    leader, chunks = await Leader().start(), list[object]()
+
+    def send(_peer: str, chunk: object) -> bool:
+        chunks.append(chunk)
+        return True
+
+    sender = SnapshotSender(
+        leader.running._files.store.snapshots,
+        send,
+        lambda: 0.0,
+        base_index=lambda: 0,
+        on_delivered=lambda _peer, _index: None,
+        sources=leader.running._snapshot_sources,
+    )
+    with gc_paused():
+        sender.begin_or_continue("n2", 1)
+        transfer: Any = weakref.ref(sender._streams["n2"].reader)
+        await leader.node.until(lambda: transfer()._task is None)
+        assert chunks
+        sender.forget("n2")
+        assert transfer() is None
+    leader.transfer.close()
+    await leader.node.backend.stop()
 
 
 @pytest.mark.parametrize(("place", "why"), [(-2_000, "value of task"), (-1, "trailer")])

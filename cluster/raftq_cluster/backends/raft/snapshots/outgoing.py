@@ -39,7 +39,7 @@ class Sources(NamedTuple):
 
 
 class OutgoingSnapshot:
-    """One transfer of the snapshot in ``file``. ``on_ready`` is called when ``read_at`` has more to return."""
+    """One transfer of the snapshot in ``file``. Until ``close``, ``on_ready`` is called when ``read_at`` has more to return."""
 
     def __init__(
         self, file: SnapshotReader, sources: Sources, on_ready: Callable[[], None]
@@ -59,7 +59,7 @@ class OutgoingSnapshot:
         # What comes next: the rest of the current section from the offset ``_position`` on, then the other sections.
         self._pieces: deque[bytes | Reference] = deque()
         self._position = 0
-        self._sections = self._read_sections()
+        self._sections = _read_sections(file, sources.formats)
 
     @property
     def _end(self) -> int:
@@ -87,13 +87,6 @@ class OutgoingSnapshot:
         if self._task is None:  # otherwise a thread may be reading the file
             self._file.close()
 
-    def _read_sections(self) -> Iterator[list[bytes | Reference]]:
-        """Yield the sections of the file, each with the references in it. Blocks."""
-        _, log_format = decode_snapshot_meta(self._file.config)
-        decode = self._sources.formats[log_format].decode_local_chunk
-        for raw, chunk in self._file.sections():
-            yield [raw, *(references.in_records(decode(chunk)) if chunk else ())]
-
     async def _fill(self) -> None:
         try:
             while self._hold is not None and self._end < self._wanted_end and await self._step():
@@ -111,7 +104,7 @@ class OutgoingSnapshot:
         pieces = self._pieces
         if self._position > self._end:  # the follower has started over
             pieces.clear()
-            self._position, self._sections = 0, self._read_sections()
+            self._position, self._sections = 0, _read_sections(self._file, self._sources.formats)
         while pieces and self._position + _size_of(pieces[0]) <= self._end:
             self._position += _size_of(pieces.popleft())  # the follower has it already
         if not pieces:
@@ -154,6 +147,14 @@ class OutgoingSnapshot:
         self._retry_at_s = asyncio.get_running_loop().time() + RETRY_S
         if not self._sources.values.is_current(id_, stored):
             self._sources.request_snapshot()  # no node has the value any more, and none needs it
+
+
+def _read_sections(file: SnapshotReader, formats: Formats) -> Iterator[list[bytes | Reference]]:
+    """Yield the sections of the file, each with the references in it. Blocks."""
+    _, log_format = decode_snapshot_meta(file.config)
+    decode = formats[log_format].decode_local_chunk
+    for raw, chunk in file.sections():
+        yield [raw, *(references.in_records(decode(chunk)) if chunk else ())]
 
 
 def _size_of(piece: bytes | Reference) -> int:

@@ -135,8 +135,9 @@ class SnapshotSender:
     def _begin(self, peer: str, term: int, file: SnapshotReader) -> _Stream:
         reader: SnapshotReader | OutgoingSnapshot = file
         if file.value_bytes:
+            # The callback looks the stream up, because a reference cycle would keep the buffer after the transfer.
             reader = OutgoingSnapshot(
-                file, self._sources(), lambda: self._fill_window(peer, stream, term)
+                file, self._sources(), lambda: self._fill_window(peer, self._streams[peer], term)
             )
         stream = self._streams[peer] = _Stream(reader, file.size, self._monotonic())
         return stream
