@@ -16,6 +16,7 @@ import click
 import msgspec
 import structlog
 
+from raftq_cluster.backends.garbage_collection import collect_regularly
 from raftq_cluster.backends.memory_trimmer import use_one_arena
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import Loaded
@@ -98,6 +99,7 @@ async def _serve(settings: Settings, report_error: Callable[[str, int], int]) ->
 
     def ready(info: NodeInfo) -> None:
         settle_memory()
+        collect_regularly()
         _log.info("node ready", **{name: str(value) for name, value in info._asdict().items()})
         print_ready(info, "https" if settings.tls_cert else "http")
         manager.notify(READY)

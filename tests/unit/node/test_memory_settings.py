@@ -1,4 +1,4 @@
-"""The garbage collector never traverses a large state while the node serves."""
+"""The garbage collector frees old reference cycles, but never traverses a large state while the node serves."""
 
 import subprocess
 import sys
@@ -26,16 +26,49 @@ tasks = [[] for _ in range(first * (second + 4))]  # one collection of the secon
 print(most)
 """
 MAX_LOOKED_THROUGH: Final = 60_000  # 10 to 20 ms
+# Serves until the node is ready, then drops a cycle that is in the oldest generation. Prints whether it was freed.
+OLD_CYCLE: Final = """
+import asyncio, gc, os, sys, weakref
+from raftq_cluster.backends import garbage_collection
+from raftq_cluster.process import cli, main
+
+class Connection: ...
+
+async def drop_old_cycle():
+    state = [[] for _ in range(int(sys.argv[1]))]
+    connection = Connection()
+    connection.itself, reference = connection, weakref.ref(connection)
+    gc.collect(1)
+    del connection
+    for _ in range(10):
+        await asyncio.sleep(0)
+    print(reference() is None, flush=True)
+    os._exit(0)
+
+garbage_collection.FULL_COLLECTION_S = 0
+tasks = []
+main.print_ready = lambda *_: tasks.append(asyncio.ensure_future(drop_old_cycle()))
+cli.raftqd(["--backend", "memory", "--http", "127.0.0.1:0", "--text", "127.0.0.1:0"])
+"""
 
 
-@pytest.mark.slow
-def test_gc_scans_bounded_part_of_growing_state() -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", GROWTH],
+def output_of(script: str, *arguments: str) -> str:
+    return subprocess.run(
+        [sys.executable, "-c", script, *arguments],
         env=child_environment(),
         capture_output=True,
         text=True,
         timeout=60,
         check=True,
-    )
-    assert 0 < int(done.stdout) <= MAX_LOOKED_THROUGH
+    ).stdout.strip()
+
+
+@pytest.mark.slow
+def test_gc_scans_bounded_part_of_growing_state() -> None:
+    assert 0 < int(output_of(GROWTH)) <= MAX_LOOKED_THROUGH
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("objects", "is_freed"), [(0, True), (1_000_000, False)])
+def test_node_runs_full_collections_unless_its_state_is_large(objects: int, is_freed: bool) -> None:
+    assert output_of(OLD_CYCLE, str(objects)) == str(is_freed)
