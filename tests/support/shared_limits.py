@@ -82,6 +82,7 @@ _NOT_SHARED: Final = """
     auth.issuer MAX_RESPONSE_BYTES
     auth.store MAX_FILE_BYTES MAX_TOKENS
     backends.api MAX_LISTING_BYTES
+    backends.garbage_collection MAX_COLLECTED_OBJECTS
     backends.poison_entry MAX_EMPTY_ENTRIES
     backends.postgres.batches MAX_OPERATIONS MAX_BYTES
     backends.postgres.driver MAX_PREPARED
