@@ -271,6 +271,13 @@ async def test_verb_enforces_its_permission_rule(
             else:
                 assert answer == before, f"{permissions} see that there is something"
 
+        if rule.requirements:  # all permissions, but on other queues
+            tokens.write(caller=["all:/mine/*"])
+            before = await ask("/theirs")
+            await fill(node, "/theirs")
+            assert await ask("/theirs") == before
+            assert is_quiet or "this needs the permission" in before
+
 
 @pytest.mark.parametrize("action", permissions_matrix.SQS)
 async def test_sqs_action_enforces_its_permission_rule(tmp_path: Path, action: str) -> None:
