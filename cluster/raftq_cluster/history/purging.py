@@ -3,16 +3,24 @@
 A deletion takes rows out of the tables. Their bytes are still in unused parts of the database, and the tasks that they
 describe are in the log, perhaps in a snapshot, and in value files. So after a deletion the node purges all of these.
 
-Nothing durable says that a purge is done: a node purges once after each start, for as long as a deletion is in force.
+The snapshot of that purge still has the idempotency records of the last minutes, with the ids, keys and groups of deleted
+tasks. So a second purge follows when those records have expired.
+
+Nothing durable says that a purge is done: a node purges after each start, for as long as a deletion is in force.
 So a crash, a copied file or a recovered directory cannot make it skip one.
 """
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from raftq_cluster.backends.api import Backend, BackendError
+from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.core.operations import Tick
+from raftq_cluster.core.outcomes import NotDone, Refused
+from raftq_cluster.core.tables.idempotency import MAX_EXPIRED, WINDOW_MS
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Database
 
@@ -33,6 +41,7 @@ class Purging:
         self._database = database
         self._monotonic = monotonic
         self._not_before_s = monotonic()
+        self._repeat_at_s = math.inf  # when the second purge is due
         self._seen_s: dict[str, float] = {}  # when this node has learned of each deletion
         self._failure = ""
         self.purged: dict[str, int] = {}
@@ -48,10 +57,13 @@ class Purging:
         if self._monotonic() < self._not_before_s:
             return
         done = await self._database.read(store.completed_deletions())
-        if done == self.purged:
-            return
         began_s = self._monotonic()
+        is_new, is_repeat = done != self.purged, began_s >= self._repeat_at_s
+        if not (is_new or is_repeat):
+            return
         try:
+            if is_repeat:
+                await self._expire_idempotency_records()
             await self._database.purge()
             await self._backend.purge()
         except BackendError as error:
@@ -59,9 +71,17 @@ class Purging:
             _log.warning("%s: %s", _REMAIN, error.detail)
         else:
             self.purged, self._failure = done, ""
+            self._repeat_at_s = began_s + WINDOW_MS / 1_000 if is_new and done else math.inf
             _log.info("purged erased records from the files in %.0f s", self._monotonic() - began_s)
         finally:
             self._not_before_s = self._monotonic() + PURGE_PAUSE_S
+
+    async def _expire_idempotency_records(self) -> None:
+        """Only a log entry deletes expired records, and an idle cluster writes none."""
+        for _ in range(self._backend.load().keys // MAX_EXPIRED + 1):
+            _, (outcome,) = await submitted(self._backend.submit, [Tick()])
+            if isinstance(outcome, Refused | NotDone):
+                raise BackendError(outcome.code, outcome.detail)
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning if the last purge has failed, or one is overdue."""

@@ -5,6 +5,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
@@ -13,6 +14,11 @@ from tests.unit.history.test_history_replicas import Log, Replica
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DeleteRequest
 from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import NotDone
+from raftq_cluster.core.request_header import RequestHeader
+from raftq_cluster.core.tables import idempotency
 from raftq_cluster.history import purging, store
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.database import SqlGenerator
@@ -88,23 +94,54 @@ class Purges:
     """A node's ``Purging`` with a manual clock, and a backend that counts its purges."""
 
     def __init__(self) -> None:
-        self.node, self.now_s, self.backend = Replica(Log()), 0.0, AsyncMock()
+        self.backend: Any = Log()
+        self.node, self.now_s, self.backend.purge = Replica(self.backend), 0.0, AsyncMock()
         self.purging = Purging(self.backend, self.node.database, lambda: self.now_s)
 
     async def count_after(self, seconds: float, *, deletes: str = "") -> int:
         self.now_s += seconds
+        self.backend.time_ms += int(seconds * 1_000)
         if deletes:
             await self.node.view.delete(DeleteRequest(text=deletes), deletes)
         await self.purging.purge_if_due()
         return int(self.backend.purge.await_count)
 
 
-async def test_purge_if_due_runs_once_for_new_deletions_and_then_pauses() -> None:
+async def test_purge_if_due_runs_twice_for_new_deletions_and_then_pauses() -> None:
     purges = Purges()
     assert await purges.count_after(0) == 0
     assert await purges.count_after(0, deletes="ada") == 1
     assert await purges.count_after(purging.PURGE_PAUSE_S - 1, deletes="bob") == 1
     assert await purges.count_after(1) == 2
+    assert [await purges.count_after(purging.PURGE_PAUSE_S) for _ in range(2)] == [3, 3]
+
+
+async def test_last_purge_of_idle_node_keeps_no_idempotency_record_of_deleted_task() -> None:
+    purges, has_tenant = Purges(), []
+
+    async def take_snapshot() -> None:
+        has_tenant.append("acme" in repr([it async for it in purges.backend.export()]))
+
+    def keyed(key: str, **parts: Any) -> op.Modify:
+        return op.Modify(op.MODIFY, RequestHeader(key, bytes(8)), "me", **parts)
+
+    purges.backend.purge.side_effect = take_snapshot
+    older = [keyed(str(number)) for number in range(idempotency.MAX_EXPIRED)]
+    insert = keyed("insert", inserts=[op.Insert("q", "t", group="acme")])
+    delete = keyed("delete", deletes=[op.Delete("t", 0)])
+    await submitted(purges.backend.submit, [*older, insert, delete])
+    await purges.count_after(0, deletes="ada")
+    await purges.count_after(purging.PURGE_PAUSE_S)
+    assert has_tenant == [True, False]
+
+
+async def test_second_purge_waits_until_the_log_commits() -> None:
+    purges = Purges()
+    await purges.count_after(0, deletes="ada")
+    purges.backend.submit = lambda _, sink: sink(0, [NotDone("unavailable", "no leader")])
+    assert await purges.count_after(purging.PURGE_PAUSE_S) == 1
+    assert ["no leader" in it for it in purges.purging.warnings()] == [True]
+    del purges.backend.submit
     assert await purges.count_after(purging.PURGE_PAUSE_S) == 2
 
 
