@@ -116,7 +116,7 @@ async def test_insert_alone_cannot_forge_what_workers_write(
 ) -> None:
     waits, agent = AuthorizedWaits(service), AllButChange("")
     by_policy = PolicyService(service, Principal("caller", ()), agent, digest="", waits=waits)
-    for enqueuer in (with_grants(service, "insert,read:*"), by_policy):
+    for enqueuer in (with_grants(service, "insert,read,signal:*"), by_policy):
         with pytest.raises(Refusal, match="needs the permission change"):
             await ask(enqueuer, forgery)
     await ask(with_grants(service, "insert,change:/shop/*"), forgery)
