@@ -529,6 +529,8 @@ class AsyncClient:
         For this group, they replace the queue's ``max_running_per_group`` and ``rate_per_group``, also for waiting tasks.
         A limit that you leave out stays as it is, and ``None`` removes it. A call without limits removes the plan.
         To remove limits in all functions of an app, give a ``queue`` such as ``"/shop/*"``. :meth:`groups` shows the plans.
+
+        The queue need not exist yet. So an app's path, such as ``"/shop"``, is accepted, but limits none of its functions.
         """
         fields: dict[Any, Any] = {name: UNSET if it is None else it for name, it in limits.items()}
         request = ConfigureGroupRequest(
@@ -549,6 +551,7 @@ class AsyncClient:
 
         The group ``""`` is the tasks without one. ``reason``, of up to 200 characters, is shown with the tasks that wait.
         A ``queue`` such as ``"/shop/*"`` stands for all functions that the app has now, also in :meth:`resume_group`.
+        ``"/shop"`` names a single queue, and pauses none of the functions.
         """
         request = PauseGroupRequest(
             queue=queue,

@@ -90,8 +90,8 @@ class ConfigureGroupRequest(ResumeGroupRequest):
 
     ``max_running`` replaces the queue's ``max_running_per_group`` for this group, and ``rate`` its ``rate_per_group``.
     They apply to waiting tasks at once. The limits of the whole queue and the order ``strict`` still apply. The queue
-    need not have tasks. With ``only``, change or remove just the limits that it names. To remove limits,
-    ``queue`` can be a pattern of the form ``APP/*``.
+    need not exist, so an app's path is accepted, but limits none of its functions. With ``only``, change or remove just
+    the limits that it names. To remove limits, ``queue`` can be a pattern of the form ``APP/*``.
     """
 
     max_running: Count = UNSET
