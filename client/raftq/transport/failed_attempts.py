@@ -13,6 +13,8 @@ For example, one node answers "no leader", the next refuses the connection, and 
 with "no leader". A modify fails with OutcomeUnknown, because the silent node may have applied it.
 """
 
+from typing import Final
+
 from raftq.errors import (
     ConnectionLost,
     OutcomeUnknown,
@@ -25,8 +27,11 @@ from raftq.errors import (
 from raftq.transport.cluster_ids import Node, OtherCluster
 from raftq.wire.documents import Document
 from raftq.wire.history import DeleteRequest
-from raftq.wire.jobs import DeleteTasksRequest
+from raftq.wire.jobs import BulkRequest
 from raftq.wire.membership import ClusterChange
+
+# A cluster forgets an idempotency key after 300 s, and would apply a later retry again.
+_MAX_RETRY_S: Final = 270.0
 
 
 class FailedAttempts:
@@ -36,7 +41,7 @@ class FailedAttempts:
         self.key = getattr(document, "idempotency_key", "")
         # The client gives a key to every request that changes something, except to those that are harmless to repeat.
         self._changes_state = bool(self.key) or isinstance(
-            document, ClusterChange | DeleteRequest | DeleteTasksRequest
+            document, ClusterChange | DeleteRequest | BulkRequest
         )
 
         # For the decision whether to retry.
@@ -76,6 +81,11 @@ class FailedAttempts:
         self._maybe_applied |= isinstance(error, OutcomeUnknown) or (
             isinstance(error, ConnectionLost | ProtocolError) and error.maybe_applied
         )
+
+    def limit_deadline(self, deadline: float, sent_at: float) -> float:
+        """Return the call's deadline after a failed attempt that began at ``sent_at``, so that no retry outlasts its key."""
+        key_may_expire = self.key and self._maybe_applied
+        return min(deadline, sent_at + _MAX_RETRY_S) if key_may_expire else deadline
 
     def is_refused_by_cluster(self, node_count: int) -> bool:
         """Return whether most nodes refuse the client (``is_node_specific``), and none of the others responds.

@@ -110,7 +110,7 @@ class Failover:
         pinned = self._claims.get(document.keys[0]) if isinstance(document, ForgetRequest) else None
         retry_until = math.inf  # an upload's extra time is not for nodes that fail
         while True:
-            position = self._current if pinned is None else pinned
+            sent_at, position = monotonic(), self._current if pinned is None else pinned
             if claim_key:
                 self._claims[claim_key] = position
             try:
@@ -132,6 +132,7 @@ class Failover:
                 self._claims.pop(claim_key, None)
             failures = failures or FailedAttempts(document, began_at)
             await self._fail_over(position, last_error, failures)
+            deadline = failures.limit_deadline(deadline, sent_at)
             retry_until = min(retry_until, deadline, monotonic() + timeout_s + wait_s)
             await self._back_off_or_give_up(last_error, failures, retry_until)
             if wait_s:

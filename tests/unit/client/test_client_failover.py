@@ -11,9 +11,9 @@ from raftq.model.tasks import Modified
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.failed_attempts import FailedAttempts
-from raftq.transport.failover import Failover, Timeouts
+from raftq.transport.failover import KEY_LIFETIME_S, Failover, Timeouts
 from raftq.transport.failure_detector import FailureDetector
-from raftq.wire import documents, membership
+from raftq.wire import documents, jobs, membership
 from raftq.wire.formats import encode
 from raftq.wire.membership import ClusterReply
 
@@ -223,6 +223,15 @@ async def test_failover_treats_missing_member_after_lost_response_as_unknown():
             await failover.call("remove_member", request, membership.ClusterReply, timeout_s=10.0)
 
 
+@pytest.mark.parametrize(
+    "document", [jobs.DeleteTasksRequest(queue="a"), jobs.MoveTasksRequest(queue="a", to="b")]
+)
+def test_failed_attempts_keeps_outcome_unknown_of_bulk_request(document):
+    attempts, unknown = FailedAttempts(document, 0.0), raftq.OutcomeUnknown("leader lost")
+    attempts.add(unknown)
+    assert isinstance(attempts.final_error(unknown), raftq.OutcomeUnknown)
+
+
 @pytest.mark.asyncio
 async def test_failover_never_raises_outcome_unknown_for_reads():
     with pytest.raises(raftq.ConnectionLost):
@@ -272,6 +281,23 @@ async def test_failover_caps_try_timeout_by_remaining_time():
     patient = FakeChannel(DONE)
     await modify(patient, timeout_s=60.0)
     assert patient.timeouts == [AT_ONCE.try_s]
+
+
+@pytest.mark.asyncio
+async def test_failover_stops_retrying_before_the_idempotency_key_expires(monkeypatch):
+    channel = FakeChannel(LOST, *[NOT_SENT] * 40, DONE)
+    monkeypatch.setattr("raftq.transport.failover.monotonic", lambda: 10.0 * len(channel.bodies))
+    with pytest.raises(raftq.OutcomeUnknown):
+        await modify(channel, timeout_s=3_600.0)
+    assert 10.0 * len(channel.bodies) < KEY_LIFETIME_S
+
+
+@pytest.mark.parametrize(("key", "outage"), [("k", NOT_SENT), ("", LOST)])
+@pytest.mark.asyncio
+async def test_failover_outlasts_long_outage_if_no_key_can_expire(monkeypatch, key, outage):
+    channel = FakeChannel(*[outage] * 40, LOST, DONE)
+    monkeypatch.setattr("raftq.transport.failover.monotonic", lambda: 10.0 * len(channel.bodies))
+    assert (await modify(channel, key=key, timeout_s=3_600.0)).reply.inserted == []
 
 
 @pytest.mark.asyncio
