@@ -82,9 +82,13 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
 
 
 async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
-    """Change settings in all these shards. Report the first failure, although other shards may have succeeded."""
+    """Change settings in all these shards. Report one failure, but never ``unavailable`` if a shard may have succeeded."""
     responses = await asyncio.gather(*[run_in(shard, operation) for shard in shards])
-    return _preferred(responses, lambda outcome: not isinstance(outcome, Done))
+    index, outcome = _preferred(responses, is_unknown, lambda it: not isinstance(it, Done))
+    is_partly_applied = any(isinstance(it, Done) for _, it in responses)
+    if is_partly_applied and isinstance(outcome, NotDone):
+        outcome = NotDone(UNKNOWN, f"only some shards have applied the change: {outcome.detail}")
+    return index, outcome
 
 
 async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:

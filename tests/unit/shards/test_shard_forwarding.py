@@ -233,6 +233,14 @@ async def test_configure_of_wildcard_reaches_all_shards():
             assert (row.pattern, row.paused) == ("*", True)
 
 
+@pytest.mark.parametrize(("pattern", "code"), [("*", "outcome_unknown"), ("/mail", "unavailable")])
+async def test_configure_is_unavailable_only_if_no_shard_has_applied_it(pattern, code):
+    async with joined_shards(mail="mail") as shards:
+        shards.lose("mail")
+        await until(shards.nodes["main"].router.warnings)
+        assert (await do(shards["main"], configure(pattern, paused=True))).code == code
+
+
 async def test_largest_queues_totals_all_shards():
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], ("/shop", "a"))

@@ -244,6 +244,16 @@ def test_interrupted_fork_runs_nothing_until_it_is_completed(jobs, shop, order, 
     assert (fork.status().state, shop.names) == ("finished", ["charge", "ship", "ship"])
 
 
+def test_fork_reports_outage_after_its_insert_as_outcome_unknown(jobs, order, monkeypatch):
+    async def lose_leader(*_args):
+        raise Refusal("unavailable", "no leader")
+
+    handle = run(jobs, order.enqueue())
+    monkeypatch.setattr(verbs, "_complete", lose_leader)
+    with pytest.raises(raftq.OutcomeUnknown):
+        handle.fork(2)
+
+
 def test_fork_is_refused_until_a_failed_compensation_has_succeeded(jobs, shop, order):
     shop.broken = {"ship", "undo charge"}
     handle = run(jobs, order.enqueue())

@@ -328,6 +328,8 @@ async def fork(
                 continue
             if id_:  # the request has had an effect
                 refusal.detail += f"; the fork {id_} may be incomplete: repeat the request"
+                if refusal.code == "unavailable":
+                    raise Refusal("outcome_unknown", refusal.detail) from refusal
             raise
         return store.index, api.ForkWorkflowReply(id=id_)
     code = "outcome_unknown" if id_ else "unavailable"
