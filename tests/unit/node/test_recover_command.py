@@ -22,7 +22,7 @@ from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.codec.entries import encode_entry, encode_segment
-from raftq_cluster.core.handlers import prefix_moves
+from raftq_cluster.core.handlers import prefix_moves, uploads
 from raftq_cluster.core.operations import MOVE_PREFIX, Insert, MovePrefix
 from raftq_cluster.process.cli import raftqd
 from raftq_cluster.service.backup import IncomingFile
@@ -115,6 +115,14 @@ def test_recover_refuses_and_writes_nothing(run, tmp_path, arguments, exit_code,
     result = run(*arguments)
     assert (result.exit_code, message in result.stderr) == (exit_code, True), result.stderr
     assert [path.name for path in tmp_path.iterdir()] == ["old"]
+
+
+def test_recover_names_the_queue_of_a_skipped_upload(run, tmp_path):
+    inserts = [Insert("/poison", f"t{number}", value=b"secret") for number in range(200)]
+    parts, last = uploads.split(transact(inserts=inserts, claimant="ann"), "u", 1_000)
+    write_log(tmp_path, list(parts), [last], [put("a")])
+    assert "Modify(claimant='ann', inserts=[['/poison'" in run("2", *IN_PLACE).stdout
+    assert set(read_survivor(DiskFiles(), tmp_path / "new").state.machine.tasks) == {"a"}
 
 
 def test_recover_refuses_while_another_member_listens(run, tmp_path):
