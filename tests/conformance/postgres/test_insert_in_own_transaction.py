@@ -36,6 +36,7 @@ from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.service.backup import IncomingFile, export_file
 
 pytestmark = pytest.mark.asyncio
@@ -398,6 +399,14 @@ async def test_enqueue_can_join_transaction(person, database, backend, monkeypat
     assert len(await claimed(backend, charge.queue)) == 1
     with pytest.raises(ValueError, match="cannot wait"):
         charge.options(connection=person).enqueue(9, after=charge.job("7"))
+
+
+async def test_dependent_does_not_wait_for_an_uncommitted_task(person, database, backend):
+    insert(person, "/a", 1, id="first", schema=database.schema)
+    needs, after = OptionalFields(after_needs="success"), op.InsertOptions(after=("first",))
+    then = op.Insert("/a", "then", optional=needs, options=after)
+    await submitted(backend.submit, [modify(inserts=[then])])
+    assert [row[0] for row in await claimed(backend)] == ["then"]
 
 
 async def test_enqueue_in_transaction_keeps_expiry(person, database, backend, monkeypatch):

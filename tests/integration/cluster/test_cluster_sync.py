@@ -35,7 +35,7 @@ runners.AioSyncQueue.open = classmethod(lambda cls: None)
 
 
 def traces_of(folder: Path, count: int, patch: str = "") -> tuple[dict[str, Trace], list[str]]:
-    """Insert through a follower, one by one and many at a time; give what all nodes did meanwhile."""
+    """Insert through a follower or the only node, one by one and many at a time; give what all nodes did meanwhile."""
     env = {}
     if patch:
         (folder / "sitecustomize.py").write_text(patch)
@@ -43,7 +43,7 @@ def traces_of(folder: Path, count: int, patch: str = "") -> tuple[dict[str, Trac
     ids = [f"synced-{number:04}" for number in range(WRITES)]
     with ClusterProcess(folder, count, env=env) as cluster:
         pids = {name: node.pid for name, node in cluster.nodes.items()}
-        url = cluster.text_url(cluster.follower())
+        url = cluster.text_url(cluster.follower() if count > 1 else cluster.leader())
         with traced(pids, folder) as files, raftq.Client(url, timeout=PATIENCE_S) as client:
             for id_ in ids[: WRITES // 2]:
                 client.put("/synced", id=id_)
@@ -61,10 +61,11 @@ def traces_of(folder: Path, count: int, patch: str = "") -> tuple[dict[str, Trac
 @pytest.mark.parametrize(
     ("count", "patch"),
     [
+        pytest.param(1, "", id="standalone"),
         pytest.param(3, "", id="three"),
         pytest.param(3, THREAD_NODE, id="three-without-kernel-syncs"),
         pytest.param(5, "", id="five"),
-    ][: bounded(2, 3)],
+    ][: bounded(3, 4)],
 )
 def test_acknowledged_write_was_synced_by_majority(tmp_path: Path, count: int, patch: str) -> None:
     traces, ids = traces_of(tmp_path, count, patch)

@@ -62,6 +62,21 @@ def test_claim_takes_task_again_after_lease_expiry() -> None:
     assert (second.id, second.version, second.claims, second.claimant) == (first.id, 2, 2, "w2")
 
 
+@pytest.mark.parametrize("claimant", ["w1", "w2"])
+@pytest.mark.parametrize("elapsed_ms", [0, LEASE_MS])
+def test_only_the_latest_claim_of_a_task_can_commit(claimant: str, elapsed_ms: int) -> None:
+    table = TaskTable()
+    table.insert("/a")
+    first = table.claim_one("/a")
+    table.pass_ms(LEASE_MS)
+    second = table.claim_one("/a", claimant=claimant)
+    table.pass_ms(elapsed_ms)
+    for row in (first, second, first):
+        result = op.Insert("/results", f"run-{row.claims}")
+        table.do(modify(inserts=[result], deletes=[target(row)], claimant=row.claimant))
+    assert [row.id for row in table.tasks("/results")] == ["run-2"]
+
+
 def test_claim_ignores_clock_going_backwards() -> None:
     table = TaskTable()
     table.insert("/a", arrival=op.DELAY, ms=1_000)

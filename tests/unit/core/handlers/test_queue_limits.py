@@ -63,11 +63,11 @@ def test_max_running_suppresses_wakeups_at_limit(table: TaskTable) -> None:
 def test_max_running_rejects_late_renewal_at_limit(table: TaskTable) -> None:
     late = table.claim_one("/a", lease_ms=10)
     table.pass_ms(10)
-    others = table.claim("/a", limit=2)
+    # A claim would take the late task first.
+    others = [table.change(table.task(id_), **LEASE) for id_ in ("t1", "t2")]
     renewed = table.do(renew(target(late), *map(target, others)))
     assert isinstance(renewed, Renewed)
-    if late.id not in {row.id for row in others}:
-        assert renewed.lost == (LostTask(late.id, "claimed"),)
+    assert renewed.lost == (LostTask(late.id, "claimed"),)
     assert table.stats("/a").claimed == 2
 
 
