@@ -107,7 +107,7 @@ CASES = [
     Case("django order", "9a 5a 5b 0a 0b"),
     Case("django blocking", django_end("blocks")),
     Case("django crash", ["RUNNING", 1], ["SUCCESSFUL", 2], "stays `RUNNING` forever"),
-    Case("django large_result", "SUCCESSFUL/SUCCESSFUL", "FAILED/FAILED", "result of over 1 MiB"),
+    Case("django large_result", "SUCCESSFUL/SUCCESSFUL"),
 ]
 
 
