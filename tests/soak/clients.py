@@ -154,14 +154,17 @@ class Clients:
         handle = await self._submit("order", item)
         following = self._traffic.reporting(item, self._readers.follow(item, handle))
         reader = asyncio.create_task(following)
-        await self._traffic.pause(45 * chance.random() ** 2)
-        if decision == "cancel":
-            await request("cancel", handle.acancel)
-        else:
-            send = partial(handle.asend, "approved", decision == "approve", id="click")
-            await request("signal", send)
-        self._traffic.record(Acknowledged(item) if decision == "approve" else Cancelled(item))
-        await reader
+        try:
+            await self._traffic.pause(45 * chance.random() ** 2)
+            if decision == "cancel":
+                await request("cancel", handle.acancel)
+            else:
+                send = partial(handle.asend, "approved", decision == "approve", id="click")
+                await request("signal", send)
+            self._traffic.record(Acknowledged(item) if decision == "approve" else Cancelled(item))
+            await reader
+        finally:
+            reader.cancel()  # or an aborted run would report its closed client as a violation
         try:
             await self._result(handle)
         except raftq.JobFailed as error:

@@ -61,9 +61,11 @@ class Room:
 async def room_with(folder: Path, url: str) -> AsyncIterator[Room]:
     room = Room(folder, PolicyAgent(url))
     await room.service.start()
-    yield room
-    await room.service.stop()
-    await room.agent.close()
+    try:
+        yield room
+    finally:
+        await room.service.stop()
+        await room.agent.close()
 
 
 class MailAgent(PolicyAgent):
