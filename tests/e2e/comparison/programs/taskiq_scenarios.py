@@ -36,7 +36,11 @@ if IS_RAFTQ:
     broker = RaftqBroker(URL, lease=LEASE_S).with_result_backend(RaftqResultBackend(URL))
 else:
     redelivery = {"idle_timeout": LEASE_S * 1_000} if "CRASHES" in os.environ else {}
-    broker = RedisStreamBroker(URL, **redelivery).with_result_backend(RedisAsyncResultBackend(URL))
+    # With the 5 s that redis-py 8 allows by default, a task that blocks the event loop can cost another one its result.
+    results: Any = RedisAsyncResultBackend(
+        URL, socket_timeout=PATIENCE_S, socket_connect_timeout=PATIENCE_S
+    )
+    broker = RedisStreamBroker(URL, **redelivery).with_result_backend(results)
 broker.add_middlewares(Hooks(), SimpleRetryMiddleware())
 wait = asyncio.Runner().run
 
