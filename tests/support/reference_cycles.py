@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 @contextmanager
 def no_cyclic_garbage(package: str) -> Iterator[None]:
-    """Fail if the block drops an instance of a package's class that reference counting does not free."""
-    gc.collect()
+    """Fail if the block creates and drops an instance of a package's class that reference counting does not free."""
+    _earlier = gc.get_objects()  # or what other tests have left could become garbage meanwhile
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         yield
