@@ -19,6 +19,7 @@ class Backups:
     """What a restored node has is recorded, and compared with the other events at the end."""
 
     _TIMEOUT: Final = ("--timeout", "60s")
+    _KILL_S: Final = 330.0  # by then, the run has reported that the backup makes no progress
 
     def __init__(self, traffic: Traffic, folder: Path, url: str) -> None:
         self._traffic, self._folder, self._url = traffic, folder, url
@@ -51,7 +52,7 @@ class Backups:
     async def _raftq(self, command: str, *flags: str) -> str:
         """Run a command on the file, and return its error, or ""."""
         words = (command, str(self._file), *flags, *self._TIMEOUT)
-        ran = await asyncio.to_thread(run_raftq, *words, cwd=self._folder)
+        ran = await asyncio.to_thread(run_raftq, *words, cwd=self._folder, timeout_s=self._KILL_S)
         if ran.returncode:
             return f"raftq {command} exited with {ran.returncode}: {ran.stderr[-300:]}"
         return ""
