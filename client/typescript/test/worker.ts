@@ -95,6 +95,22 @@ export function workerTests(port: number): void {
     }
   });
 
+  test("unusual arguments stay plain data, and at worst fail their own job", async () => {
+    const { queue } = await runOne((args) => args);
+    const echo = async (json: string) => {
+      const insert = `{"queue": "${queue}", "kind": "job", "keep_ms": ${kept.keepMs}, "value": ${json}}`;
+      const request = { method: "POST", headers: { "content-type": "application/json" } };
+      const response = await fetch(`${urlOf(port)}/v1/modify`, { ...request, body: `{"inserts": [${insert}]}` });
+      const { inserted } = (await response.json()) as { inserted: [{ id: string }] };
+      return client.job(inserted[0].id).result();
+    };
+    for (const json of ["null", "[]", '"text"', '{"n": 1e999}']) await assert.rejects(echo(json), { code: "failed" });
+    const names = '{"__proto__": {"marker": 1}, "constructor": null, "toJSON": 1, "then": 1, "rawJSON": "1"}';
+    const nested = `{"n": ${"[".repeat(190)}1000000000000000${"]".repeat(190)}}`;
+    for (const json of [names, nested]) assert.equal(JSON.stringify(await echo(json)), json.replaceAll(" ", ""));
+    assert.ok(!("marker" in {}));
+  });
+
   test("a worker claims only for free slots, also during a long job", async () => {
     const finish = Promise.withResolvers<void>();
     let started = 0;
