@@ -272,8 +272,15 @@ def _streams(events: Events, evidence: Counter[str]) -> Iterator[str]:
 
 
 def _outputs(events: Events, evidence: Counter[str]) -> Iterator[str]:
-    """Between two retries of a step, all chunks are of one run. The run whose result was used is last, and complete."""
-    used = {result for it in events[Stepped] for result in it.inputs if " pay " in result}
+    """Between two retries of a step, all chunks are of one run. The run whose result was used is last, and complete.
+
+    If a workflow is cancelled during a step, only the undo gets the result, and the output is discarded.
+    """
+    uses = [
+        (it.step, result) for it in events[Stepped] for result in it.inputs if " pay " in result
+    ]
+    used = {result for _, result in uses}
+    only_undone = used - {result for step, result in uses if step != UNDO_OF["pay"]}
     used_by_item = _grouped(used | {it.result for it in events[Returned]}, lambda it: it.split()[0])
     for it in events[Streamed]:
         evidence["retries in streams"] += sum(event.type == "retry" for event in it.in_python)
@@ -285,7 +292,7 @@ def _outputs(events: Events, evidence: Counter[str]) -> Iterator[str]:
                 if chunks != _chunks_of(chunks[0].rpartition(" ")[0])[: len(chunks)]:
                     yield f"wrong output: an attempt of {it.item} has the chunks {chunks}"
         for result in used_by_item.get(it.item, ()):
-            if kept != _chunks_of(result):
+            if kept != _chunks_of(result) and (kept or result not in only_undone):
                 yield f"wrong output: the result is {result!r}, but a reader keeps {kept}"
 
 
