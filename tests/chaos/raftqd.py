@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from raftq_cluster.process_memory import tune_memory
 from tests.chaos.networks.namespaces import enter
 
 CLOCK: Final = "CHAOS_CLOCK"
@@ -110,6 +111,7 @@ def main() -> None:
     """Run a node."""
     if namespace := os.environ.get(NAMESPACE):
         enter(namespace)  # before there are other threads, which would stay where they are
+    tune_memory()  # or these two threads would add malloc arenas, which a real node lacks
     end_with_parent()
     report_objects()
     if path := os.environ.get(CLOCK):

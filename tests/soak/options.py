@@ -23,7 +23,7 @@ At the end, check every acknowledged operation, and that no resource keeps
 growing; the latter needs at least 30 minutes. Ctrl-C ends the run early, and
 still drains the queues and checks. A second Ctrl-C aborts it.
 
-You need Linux, and about half a CPU core. As root, each node runs in its own
+You need Linux, and two CPU cores. As root, each node runs in its own
 network namespace, and one has a small tmpfs as its disk. Otherwise, TCP proxies
 inject the partitions, and no disk is filled.
 """
