@@ -3,7 +3,8 @@
 A full collection scans every object. With a million tasks, that stops the event loop for a second, long enough to lose
 the leadership (``scripts/bench large-state``). So a large state is frozen, and only a small process gets full
 collections. In a large one, nothing frees a reference cycle that has lived for some time. Therefore an object that comes
-and goes, such as a queue or a connection, must be in no cycle once it is gone.
+and goes, such as a queue, a connection or a long poll, must be in no cycle once it is gone. A brief cycle, such as that of
+an exception, leaks only if it is in use when a snapshot begins or the second generation is collected.
 
 The allocator keeps freed memory that lies between blocks in use: hundreds of MB after a long queue has been emptied, and
 tens of MB after backups, snapshot transfers and connections. Trimming returns it, and takes about 0.15 ms for each MB.
@@ -57,8 +58,10 @@ def gc_paused() -> Iterator[None]:
     """Disable the garbage collector while modules or a state are loaded.
 
     Loading creates millions of objects and no garbage, and collections would triple the time that it takes.
+    Young garbage is freed first, because :func:`freeze_large_state` would keep it for ever.
     """
-    was_enabled = gc.isenabled()
+    if was_enabled := gc.isenabled():
+        gc.collect(1)
     gc.disable()
     try:
         yield

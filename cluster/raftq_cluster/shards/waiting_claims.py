@@ -49,7 +49,7 @@ class CrossShardWait:
 
     def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, tenant: str) -> None:
         self._router, self._wait_ms, self._tenant = router, wait_ms, tenant
-        self._sink, self._is_cancelled = sink, False
+        self._is_cancelled = False
         self._claims = claims_by_shard(claim, router.owners)
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
         self._woken: set[str] = set()  # shards whose wake-up this claim holds
@@ -62,7 +62,7 @@ class CrossShardWait:
             self._watch(shard)
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(wait_ms / 1_000, self._inbox.put_nowait, None)
-        router.spawn(self._run())
+        router.spawn(self._run(sink))  # as an attribute, the sink could form a reference cycle
 
     def cancel(self, *, is_gone: bool = True) -> None:
         """End the wait without a response. With ``is_gone``, the shards count the worker as ended."""
@@ -98,13 +98,13 @@ class CrossShardWait:
         else:
             self._inbox.put_nowait(_WatchEnded(shard, (index, outcomes[0])))
 
-    async def _run(self) -> None:
+    async def _run(self, sink: Sink) -> None:
         index, outcome = await self._wait()
         self._clean_up(is_gone=False)  # after ``cancel`` too: the last claim may hold a wake-up
         if self._unknown and not ends_claim(outcome):
             _, outcome = self._unknown.popitem()  # the client must not hear that it has no task
         if not self._is_cancelled:
-            self._sink(index, [outcome])
+            sink(index, [outcome])
 
     async def _wait(self) -> IndexedOutcome:
         """Handle messages until there is an outcome for the client."""

@@ -22,6 +22,7 @@ from tests.conformance.entroq import test_entroq_docs, test_entroq_edges, test_e
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import Node, serving
 from tests.support.protocols.grpc_peer import call, connected, grpc_entroq, message
+from tests.support.reference_cycles import no_cyclic_garbage
 
 from raftq import AsyncClient
 from raftq.wire.formats import MAX_NESTING
@@ -333,3 +334,13 @@ async def test_grpc_claim_dead_letters_a_value_that_the_client_cannot_receive() 
         assert not (await call(channel, "TryClaim", claim())).HasField("task")
         (dead,) = await client.tasks("/q/err", omit_values=True)
     assert "that a gRPC client receives" in dead.err
+
+
+@pytest.mark.asyncio
+async def test_cancelled_call_leaves_no_reference_cycle() -> None:
+    with no_cyclic_garbage("raftq_cluster.dialects.entroq.grpc_connection"):
+        async with serving() as node, connected(node) as channel:
+            waiting = call(channel, "Claim", claim())
+            await node.until_waiting()
+            waiting.cancel()
+            await node.until_waiting(0)

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from tests.support.in_process.http_node import Peer, request, serving
+from tests.support.reference_cycles import no_cyclic_garbage
 
 WAIT = {"queues": ["/a"], "wait_ms": 60_000, "claimant": "w1"}
 
@@ -160,3 +161,13 @@ async def test_busy_worker_is_marked_ended_on_disconnect() -> None:
         await node.until_waiting(0)
         (worker,) = (await peer.ask("GET", "/v1/workers")).document()["workers"]
     assert (worker["name"], worker["ended_at"]) == ("w1", node.clock.now_ms)
+
+
+@pytest.mark.asyncio
+async def test_abandoned_long_poll_leaves_no_reference_cycle() -> None:
+    with no_cyclic_garbage("raftq_cluster.servers.http.connection"):
+        async with serving() as node, node.peer() as gone:
+            await gone.send(request("POST", "/v1/claim", document=WAIT))
+            await node.until_waiting()
+            gone.close()
+            await node.until_waiting(0)

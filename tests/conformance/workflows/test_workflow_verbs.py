@@ -12,6 +12,7 @@ from msgspec import Raw
 from tests.support.client.workers import serving, until
 from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
+from tests.support.reference_cycles import no_cyclic_garbage
 
 import raftq
 from raftq_cluster.auth.tokens import Principal, parse_grants
@@ -542,3 +543,11 @@ async def test_start_workflow_has_the_options_of_enqueue(site):
         later = [await start(after=[second.id], **it) for it in ({}, {"after_needs": "end"})]
         await ask(node, "cancel", ids=[second.id])
         assert [(await client.task(it.id)).state for it in later] == ["cancelled", "waiting"]
+
+
+async def test_waiting_sender_leaves_no_reference_cycle(service):
+    id_ = (await ask(service, "start_workflow", workflow=ORDER, arguments={"number": 1})).id
+    others = asyncio.all_tasks()
+    with no_cyclic_garbage(signals.__name__):
+        await ask(service, "signal_workflow", id=id_, name="approved", wait_ms=1)
+        await until(lambda: asyncio.all_tasks() <= others)

@@ -2,10 +2,12 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import LONG_MS, claimed, do, joined_shards, put
+from tests.support.reference_cycles import no_cyclic_garbage
 from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq_cluster.backends.sinks import discard_outcomes
@@ -186,3 +188,15 @@ async def test_long_poll_with_limit_0_takes_no_task_in_any_shard():
             assert [task.id for task in (await waiting)[1].tasks] == [name]
             await until(lambda: shards.own("main").waiting() == shards.own("mail").waiting() == 1)
         assert not busy.done()
+
+
+async def test_ended_wait_is_in_no_reference_cycle_with_its_sink():
+    """The sink of the text protocol refers to the function that cancels the wait."""
+    with no_cyclic_garbage("raftq_cluster.shards.waiting_claims"):
+        async with joined_shards(mail="mail") as shards:
+            replies = {}
+            sink = partial(replies.__setitem__)
+            vars(sink)["cancel"] = shards["main"].claim(claim("/shop", "/mail"), LONG_MS, sink)
+            arrives(shards, "mail")
+            await until(lambda: replies)
+            del sink

@@ -342,6 +342,7 @@ class GrpcConnection(asyncio.Protocol):
     def _on_call_done(self, id_: int, stream: _Stream) -> None:
         """Release the resources of a call whose task has ended, even if it was cancelled before it started."""
         del self._streams[id_]
+        del stream.task  # a cancelled task refers to the stream; see ``process_memory``
         if self.tenant is None:
             self._admission.quotas.anonymous_budget.charge_request()
         self._anonymous_streams -= stream.is_anonymous

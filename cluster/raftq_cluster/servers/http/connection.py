@@ -143,6 +143,7 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Release everything that the connection counts against limits. aiohttp cancels a request that is in progress."""
         self.deadline = _NEVER
+        self._body = None  # which refers to this connection; see ``process_memory``
         self.body_memory.release()
         self.response_memory.release()
         self._buffer_memory.release()

@@ -179,6 +179,7 @@ async def _wait(
         del watch.senders[sender]
         if not watch.senders:
             quotas.journal_watches.pop(key).reader.cancel()
+            del watch.reader  # a cancelled task refers to the watch; see ``process_memory``
             _remember(quotas, key, watch.reading)
     if isinstance(sender.outcome, Exception):
         raise sender.outcome

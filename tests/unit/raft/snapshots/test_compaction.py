@@ -4,6 +4,7 @@ import asyncio
 import errno
 import gc
 import sys
+import weakref
 from pathlib import Path
 
 import pytest
@@ -223,6 +224,20 @@ async def test_snapshot_of_large_state_adds_no_large_list_to_gc():
     assert log.upkeep._task is not None
     await log.upkeep_done()
     assert large == []
+
+
+@pytest.mark.slow
+async def test_snapshot_of_large_state_freezes_no_young_garbage():
+    log = Log(VirtualDisk(), segment_bytes=SEGMENT_BYTES)
+    log.do(*(put(f"t{number}") for number in range(LARGE_STATE_TASKS)))
+    gc.collect(1)  # so that no collection is due
+    cycle = asyncio.Event()
+    vars(cycle)["itself"], reference = cycle, weakref.ref(cycle)
+    del cycle
+    log.upkeep.consider()
+    await log.upkeep_done()
+    gc.collect()
+    assert reference() is None
 
 
 @pytest.mark.slow
