@@ -30,8 +30,8 @@ from raftq.wire.history import DeleteRequest
 from raftq.wire.jobs import BulkRequest
 from raftq.wire.membership import ClusterChange
 
-# A cluster forgets an idempotency key after 300 s, and would apply a later retry again.
-_MAX_RETRY_S: Final = 270.0
+KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
+_MAX_RETRY_S: Final = KEY_LIFETIME_S - 30.0  # a retry must arrive before its key is forgotten
 
 
 class FailedAttempts:

@@ -33,7 +33,7 @@ from raftq.transport.api import (
 from raftq.transport.backoff import Backoff
 from raftq.transport.cluster_ids import ClusterIds, Node
 from raftq.transport.event_loop import enter_loop, monotonic
-from raftq.transport.failed_attempts import FailedAttempts, is_node_specific
+from raftq.transport.failed_attempts import KEY_LIFETIME_S, FailedAttempts, is_node_specific
 from raftq.transport.uploads import UploadQueue, upload_timeout_s
 from raftq.wire.documents import ClaimRequest, Document, ForgetRequest
 from raftq.wire.formats import MalformedError, encode
@@ -46,7 +46,6 @@ LIMITS_S: Final = 2.0  # how long a large request waits to learn the node's limi
 
 # How many calls of unknown outcome are remembered, in case they are retried.
 MAX_UNKNOWN_CALLS: Final = 1_000
-KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
 
 # The backoff after each round in which all nodes failed. It starts short, because an election takes only about a
 # second.

@@ -10,8 +10,8 @@ from raftq.errors import ConnectionLost, RaftqError
 from raftq.model.tasks import Modified
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
-from raftq.transport.failed_attempts import FailedAttempts
-from raftq.transport.failover import KEY_LIFETIME_S, Failover, Timeouts
+from raftq.transport.failed_attempts import KEY_LIFETIME_S, FailedAttempts
+from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.failure_detector import FailureDetector
 from raftq.wire import documents, jobs, membership
 from raftq.wire.formats import encode
