@@ -80,9 +80,9 @@ async def ingest(flow: raftq.AsyncFlow, document: Document) -> str:
     return "indexed"
 
 
-@app.workflow(keep="1m", order="priority")
+@app.workflow(keep="1m", order="priority", max_running=1)
 async def refresh(flow: raftq.AsyncFlow, tenant: str, id_: str) -> None:
-    """Index a stored document again, with today's model."""
+    """Index a stored document again, with today's model. The limit leaves CPU time for the uploads."""
     text = await flow.step(database.text_of, tenant, id_)
     label, vectors = await analyze(flow, Document(tenant, id_, text))
     await flow.step(database.save, tenant, id_, text, label, vectors)
