@@ -13,9 +13,9 @@ tens of MB after backups, snapshot transfers and connections. Trimming returns i
 import asyncio
 import gc
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from raftq_cluster import platforms
 
@@ -83,6 +83,19 @@ def freeze_large_state(tasks: int) -> None:
 def trim_memory() -> None:
     """Ask the C library to return free memory to the system. Does nothing without ``malloc_trim``, as with musl."""
     platforms.call_libc("malloc_trim", 0)
+
+
+async def wait_any(futures: Iterable[asyncio.Future[Any]], timeout_s: float | None = None) -> None:
+    """Wait until one of the futures is done, or the timeout is over. Requests use this instead of ``asyncio.wait``.
+
+    Since Python 3.14, the frame of ``asyncio.wait`` refers to the waiting task. A cancelled task keeps its traceback, so
+    it would be in a cycle with that frame.
+    """
+    try:
+        await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    except asyncio.CancelledError as cancelled:
+        cancelled.__traceback__ = None
+        raise
 
 
 class Load(Protocol):

@@ -57,6 +57,7 @@ from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.history import deletions
 from raftq_cluster.history.keeper import History
+from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service.api import Shards
 from raftq_cluster.service.events.feed import EventFeed, Watch
 from raftq_cluster.service.events.view import EventView
@@ -467,7 +468,7 @@ class Service:
         if now_s - self.shared.last_test_write_s > TEST_WRITE_CACHE_S:
             written = self.run([op.Tick()])
             # ``asyncio.timeout`` needs an asyncio task, which the node of ``raftq.testing`` does not have.
-            await asyncio.wait([written], timeout=TEST_WRITE_TIMEOUT_S)
+            await wait_any([written], TEST_WRITE_TIMEOUT_S)
             if not written.done():
                 return False
             _, (outcome,) = written.result()

@@ -49,6 +49,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
+from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service import shard_rules as rules
 from raftq_cluster.service import streams
 from raftq_cluster.service.api import ServiceApi
@@ -360,7 +361,7 @@ async def _long_poll(
             left_s = deadline - loop.time()
             if is_wanted(answer.value) or left_s <= 0 or is_over:
                 return answer
-            await asyncio.wait({change}, timeout=left_s)
+            await wait_any({change}, left_s)
             is_over = not change.done()  # a timer can fire just before a test's clock gets there
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
             # state is newer than the last result. Otherwise this node may have missed events, so ask the leader.

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
+from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service.refusals import Refusal
 
 T = TypeVar("T")
@@ -29,8 +30,8 @@ async def gather_responses(
     refusals: list[Refusal] = []
     try:
         while running and not is_enough(responses.values()):
-            done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-            task = done.pop()
+            await wait_any(running)
+            task = next(task for task in running if task.done())
             shard = running.pop(task)
             try:
                 responses[shard] = task.result()

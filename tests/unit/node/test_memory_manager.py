@@ -1,12 +1,13 @@
-"""Memory is returned to the system after a backlog is drained, and once a minute."""
+"""Memory is returned to the system after a backlog is drained and once a minute, and a cancelled wait keeps none."""
 
 import asyncio
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from raftq_cluster.backends.api import Load
-from raftq_cluster.process_memory import CHECK_INTERVAL_S, MemoryManager, trim_memory
+from raftq_cluster.process_memory import CHECK_INTERVAL_S, MemoryManager, trim_memory, wait_any
 from raftq_cluster.process_memory import MIN_FREED_BYTES as PART
 
 pytestmark = pytest.mark.asyncio
@@ -39,3 +40,15 @@ async def test_memory_manager_trims_each_minute_although_no_value_is_deleted() -
 
 async def test_trim_memory_runs_on_this_libc() -> None:
     trim_memory()
+
+
+async def test_task_cancelled_in_a_wait_is_freed_without_a_collection() -> None:
+    """With ``asyncio.wait`` it is not: in Python 3.14 and 3.15, ``_wait`` in Lib/asyncio/tasks.py holds the task."""
+    task = asyncio.create_task(wait_any([asyncio.Future()]))
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.sleep(0)
+    assert task.cancelled()
+    reference = weakref.ref(task)
+    del task
+    assert reference() is None

@@ -20,6 +20,7 @@ from msgspec import msgpack
 from raftq.wire.events import OTHERS, Event, EventsReply, EventsRequest, Kind, TaskEventsReply
 from raftq_cluster.core import events as ev
 from raftq_cluster.core.permissions import EVERYWHERE, READ, Grants, allows, covers, overlaps
+from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.statistics_view import StatisticsView
 from raftq_cluster.service.events.window import Cursor, Entry, mask_of
@@ -167,7 +168,7 @@ class EventView:
                 if is_end and self._feed.outage:
                     raise Refusal("unavailable", self._feed.outage, index=self.index)
                 if is_end:
-                    await asyncio.wait({new_events}, timeout=min(deadline - now, poll_s))
+                    await wait_any({new_events}, min(deadline - now, poll_s))
             finally:
                 new_events.cancel()
 

@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from raftq_cluster.net.round_robin import RoundRobin
+from raftq_cluster.process_memory import wait_any
 
 MAX_IN_PROGRESS: Final = 4  # requests of one tenant between ``began`` and ``ended``
 # Threads that all tenants can use together. The rest of the event loop's pool is for snapshots and identity providers.
@@ -108,11 +109,11 @@ class ThreadScheduler:
         async with self._locks.setdefault(tenant, asyncio.Lock()), self._threads:
             result = asyncio.get_running_loop().run_in_executor(None, function)
             try:
-                await asyncio.wait([result])
+                await wait_any([result])
             except asyncio.CancelledError:
                 while not result.done():
                     with suppress(asyncio.CancelledError):
-                        await asyncio.wait([result])
+                        await wait_any([result])
                 result.exception()  # retrieve it, or asyncio logs it
                 raise
             return result.result()

@@ -25,6 +25,7 @@ from raftq.wire.names import work_queue_of
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply, LogsRequest
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.request_header import UNLIMITED
+from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.responses import checked
@@ -173,7 +174,7 @@ async def _wait(
     try:
         await sender.has_outcome.wait()
         if (left_s := deadline_s - asyncio.get_running_loop().time()) >= _MIN_WAIT_S:
-            await asyncio.wait([sender.settled], timeout=left_s)
+            await wait_any([sender.settled], left_s)
     finally:
         quotas.watches.release(client.tenant)
         del watch.senders[sender]
@@ -261,7 +262,7 @@ class _Watch:
         poll = self._loop.create_task(self._ask("logs", request))
         waits = [poll, self._loop.create_task(self.has_new_senders.wait())]
         try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            await wait_any(waits)
         finally:
             for each in waits:
                 each.cancel()
