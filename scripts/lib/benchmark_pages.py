@@ -31,6 +31,9 @@ PICKUP: Final = Workload(
 )
 CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
 WORKFLOWS: Final = Workload("ten steps, 50 at a time", "workflows of ten steps, 50 at a time")
+MODELS: Final = Workload(
+    "ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"
+)
 UPDATE: Final = Workload("an update", "latency of an update", " ms")
 
 # By the heading in the manual, the other systems and the workloads. Each pair that was measured is a row.
@@ -40,9 +43,10 @@ SECTIONS: Final = {
         (JOBS, Workload("enqueue one", "latency of an enqueue", " ms")),
     ),
     "Async job libraries on Redis": (
-        ("blitzq", "ardiq"),
+        ("blitzq", "ardiq", "BullMQ"),
         (
             ASYNC_JOBS,
+            Workload("1 TypeScript worker with 64 slots", "TypeScript jobs, one worker process"),
             Workload("enqueue from 32 concurrent callers", "enqueues from 32 concurrent callers"),
             Workload("enqueue in batches", "enqueues in batches of 1,000"),
             ENQUEUES,
@@ -54,7 +58,7 @@ SECTIONS: Final = {
         (
             Workload("ten steps, one at a time", "workflows of ten steps, one at a time"),
             WORKFLOWS,
-            Workload("ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"),
+            MODELS,
             UPDATE,
             Workload("a fan-out of 1,000", "a fan-out to 1,000 children", " ms"),
         ),
@@ -84,7 +88,7 @@ README_ROWS: Final = (
     ("blitzq", ASYNC_JOBS._replace(label="empty async jobs, one worker process")),
     ("blitzq", ENQUEUES),
     ("DBOS", WORKFLOWS),
-    ("Restate", WORKFLOWS),
+    ("Restate", MODELS._replace(label="the same workflows, passing a pydantic model of 10 KB")),
     ("RabbitMQ", PREFETCH._replace(label="three nodes, 8 workers, prefetch 32")),
     ("RabbitMQ", PICKUP._replace(label="three nodes, latency from insert to delivery")),
     ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`")),
@@ -197,7 +201,9 @@ def pages() -> dict[str, str]:
     manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
     for heading, rows in sections.items():
         manual = _with_table(manual, heading, [row.cells() for row in rows])
-    brief = [row.cells()[:2] + row.cells()[3:] for row in _rows(medians, README_ROWS)]
+    # One pair at a time, so that a missing figure is an error, and cannot drop a row.
+    chosen = [row for pair in README_ROWS for row in _rows(medians, [pair])]
+    brief = [row.cells()[:2] + row.cells()[3:] for row in chosen]
     readme = _with_table((ROOT / "README.md").read_text("utf-8"), "Throughput and latency", brief)
     chart = "\n".join(_chart(sections))
     return {"README.md": readme, "docs/benchmarks.md": manual, "docs/images/benchmarks.svg": chart}
