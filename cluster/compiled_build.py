@@ -103,12 +103,10 @@ class CompiledBuild(BuildHookInterface):  # type: ignore[type-arg, misc, unused-
             Path("raftq_cluster").symlink_to(root / "cluster/raftq_cluster")
             found = [path for name in MODULES for path in sorted(root.glob(name))]
             modules = [str(Path(*path.relative_to(root).parts[1:])) for path in found]
-            # Despite pip's build isolation, mypy 2.5 reads the types of the packages that are installed beside pip (see
-            # mypy/pyinfo.py). They change the generated code, so the tested build would not be the released one.
-            options = ["--no-site-packages", "--follow-imports=silent", "--ignore-missing-imports"]
+            options = ["--follow-imports=silent", "--ignore-missing-imports", *modules]
             level = os.environ.get("MYPYC_OPT_LEVEL", "3")
             # What a debugger needs would name this folder, and no two builds would be equal.
-            extensions = mypycify([*options, *modules], opt_level=level, debug_level="0")
+            extensions = mypycify(options, opt_level=level, debug_level="0")
             for extension in extensions:
                 # The search for warnings would take gcc longer than the rest without optimisation.
                 extension.extra_compile_args.append("-Wno-all")
