@@ -4,13 +4,6 @@
 ARG PYTHON_IMAGE=python:3.13.11-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS build
-# Compiling the hot modules takes minutes. --build-arg COMPILED=false skips it.
-ARG COMPILED=true
-RUN case "$COMPILED" in \
-      true) apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev ;; \
-      false) ;; \
-      *) echo "COMPILED must be true or false" >&2; exit 1 ;; \
-    esac
 WORKDIR /src
 RUN python -m venv --without-pip /opt/raftq
 # The same packages in every build, whatever has been published since.
@@ -18,9 +11,8 @@ COPY deploy/requirements.txt ./
 RUN python -m pip --python /opt/raftq install --quiet --no-cache-dir --require-hashes --requirement requirements.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY client/raftq client/raftq
-COPY cluster cluster
-RUN HATCH_BUILD_HOOKS_ENABLE="$COMPILED" \
-    python -m pip --python /opt/raftq install --quiet --no-cache-dir --no-deps /src
+COPY cluster/raftq_cluster cluster/raftq_cluster
+RUN python -m pip --python /opt/raftq install --quiet --no-cache-dir --no-deps /src
 # The data directory with the permissions that the node requires: a new volume inherits its owner and mode from here.
 RUN install -d -m 0700 /data
 

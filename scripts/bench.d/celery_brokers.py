@@ -13,14 +13,13 @@ import sys
 from functools import partial
 from typing import Final
 
-from comparison import BUILDS, HERE, Quantity, compare, measure_library, with_version
+from comparison import HERE, Quantity, compare, measure_library, with_version
 
 TASKS: Final = 2_000
 
 
 def measure(tasks: int, system: str) -> dict[Quantity, float]:
-    library = "raftq" if system in BUILDS else system
-    rates = measure_library(library, sys.executable, "celery_application.py", tasks)
+    rates = measure_library(system, sys.executable, "celery_application.py", tasks)
     return {Quantity(f"Celery, {name}", "tasks/s"): rate for name, rate in rates.items()}
 
 

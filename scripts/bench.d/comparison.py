@@ -1,4 +1,4 @@
-"""What the programs of ``scripts/bench compare`` share: the builds of raftq, Redis, other libraries, and the rows."""
+"""What the programs of ``scripts/bench compare`` share: Redis, other libraries, and the rows."""
 
 import json
 import os
@@ -21,13 +21,8 @@ from free_ports import free_ports
 from local_cluster import LocalCluster
 
 HERE: Final = Path(__file__).resolve().parent
-_PATH: Final = os.environ.get("PYTHONPATH", "")
-BUILDS: Final = (
-    {"raftq": os.environ["PURE_PYTHONPATH"], "compiled raftq": _PATH}
-    if "PURE_PYTHONPATH" in os.environ
-    else {"raftq": _PATH}
-)
-"""The ``PYTHONPATH`` of each build. With ``scripts/bench --compiled`` there are two, so that one run measures both."""
+RAFTQ: Final = "raftq"  # its name among the systems
+_RAFTQ_PATH: Final = os.environ.get("PYTHONPATH", "")  # selects the version of raftq
 
 
 class Quantity(NamedTuple):
@@ -40,14 +35,11 @@ class Quantity(NamedTuple):
 def compare(
     systems: Sequence[str], measure: Callable[[str], Mapping[Quantity, float]], rounds: int
 ) -> list[dict[str, Any]]:
-    """Measure the builds of raftq and the other systems in turns, and return the medians as rows of the table.
-
-    While ``measure`` runs for a build, new processes import that build.
-    """
+    """Measure raftq and the other systems in turns, and return the medians as rows of the table."""
     samples: dict[Quantity, dict[str, list[float]]] = {}
     for _ in range(rounds):
-        for system in (*BUILDS, *systems):
-            with patch.dict(os.environ, PYTHONPATH=BUILDS.get(system, "")):
+        for system in (RAFTQ, *systems):
+            with patch.dict(os.environ, PYTHONPATH=_RAFTQ_PATH if system == RAFTQ else ""):
                 for quantity, value in measure(system).items():
                     samples.setdefault(quantity, {}).setdefault(system, []).append(value)
     return [_row(one, system, samples[one]) for one in samples for system in samples[one]]
@@ -57,9 +49,8 @@ def _row(quantity: Quantity, system: str, samples: Mapping[str, list[float]]) ->
     values = samples[system]
     median = statistics.median(values)
     notes = [f"{number(min(values))} to {number(max(values))}"] if len(values) > 1 else []
-    if system not in BUILDS:
-        ours = [build for build in BUILDS if build in samples]
-        notes += [f"{build}: x{statistics.median(samples[build]) / median:.2f}" for build in ours]
+    if system != RAFTQ and RAFTQ in samples:
+        notes.append(f"{RAFTQ}: x{statistics.median(samples[RAFTQ]) / median:.2f}")
     return {
         "name": f"{quantity.name}: {system}",
         "value": median,

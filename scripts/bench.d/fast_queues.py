@@ -15,7 +15,7 @@ from functools import partial
 from importlib.metadata import version
 from typing import Final
 
-from comparison import BUILDS, Quantity, compare, measure_library, python_with
+from comparison import RAFTQ, Quantity, compare, measure_library, python_with
 
 # With the same event loop as raftq, and with the fast parser for Redis's protocol.
 PACKAGES: Final = ("blitzq==1.1.0", "ardiq==1.2.0", "hiredis==3.5.0", f"uvloop=={version('uvloop')}")  # fmt: skip
@@ -31,8 +31,8 @@ QUANTITIES: Final = {
 
 
 def measure(scale: float, system: str) -> dict[Quantity, float]:
-    library = "raftq" if system in BUILDS else system.split(maxsplit=1)[0]
-    python = sys.executable if system in BUILDS else python_with("fast-peers", PACKAGES)
+    library = system.split(maxsplit=1)[0]
+    python = sys.executable if system == RAFTQ else python_with("fast-peers", PACKAGES)
     batches = max(1, round(BATCHES * scale))
     measured = measure_library(library, python, "fast_queue_worker.py", batches)
     return {quantity: measured[key] for key, quantity in QUANTITIES.items()}

@@ -14,7 +14,7 @@ import sys
 from functools import partial
 from typing import Final
 
-from comparison import BUILDS, Quantity, compare, measure_library, python_with
+from comparison import RAFTQ, Quantity, compare, measure_library, python_with
 
 PACKAGES: Final = ("celery[redis]==5.7.0", "dramatiq[redis]==2.2.1", "taskiq==0.13.0", "taskiq-redis==1.2.4")  # fmt: skip
 # Some seconds of work for each library.
@@ -28,14 +28,14 @@ LATENCY: Final = Quantity("enqueue one", "ms")
 
 def measure(scale: float, system: str) -> dict[Quantity, float]:
     """Measure once. raftq is compared with ``def`` jobs, which are its slower ones."""
-    python = sys.executable if system in BUILDS else python_with("job-peers", PACKAGES)
+    python = sys.executable if system == RAFTQ else python_with("job-peers", PACKAGES)
     jobs = round(JOBS.get(system, RAFTQ_JOBS) * scale)
     run = partial(measure_library, interpreter=python, program="job_worker.py", size=jobs)
-    measured = run("raftq, def" if system in BUILDS else system.split(maxsplit=1)[0])
+    measured = run("raftq, def" if system == RAFTQ else system.split(maxsplit=1)[0])
     figures = {RATE: measured["jobs_a_second"]}
     if measured["enqueue_ms"] is not None:
         figures[LATENCY] = measured["enqueue_ms"]
-    if system in BUILDS:
+    if system == RAFTQ:
         figures[ASYNC_RATE] = run("raftq, async def")["jobs_a_second"]
     return figures
 

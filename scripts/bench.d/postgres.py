@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from tests.support.postgres.server import PostgresServer
 from tests.support.processes.node import NodeProcess, run_raftqd
 
-from bench_table.earlier import built
+from bench_table.earlier import unpacked
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}
@@ -81,7 +81,7 @@ def own_figures(
 def compare(server: PostgresServer, given: argparse.Namespace) -> int:
     """Print the throughput of both versions, run by run, and return the exit code."""
     ratios = []
-    with built(given.beside, is_compiled=False) as earlier, built(None, is_compiled=False) as ours:
+    with unpacked(given.beside) as earlier, unpacked(None) as ours:
         for _ in range(given.runs):
             new, old = (
                 own_figures(server, given.in_flight, given.seconds, sources)[0]["value"]

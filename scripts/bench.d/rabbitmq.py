@@ -37,7 +37,7 @@ import uvloop
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 from amqp_connection import Connection as AmqpConnection
-from comparison import BUILDS, Quantity, compare, with_version
+from comparison import RAFTQ, Quantity, compare, with_version
 
 from free_ports import free_ports
 from local_cluster import LocalCluster
@@ -400,7 +400,7 @@ def measure(seconds: float, name: str) -> dict[Quantity, float]:
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as parent, ExitStack() as stack:
         folder = Path(parent) / "data"
         system: System
-        if name in BUILDS:
+        if name == RAFTQ:
             system = Raftq(stack.enter_context(LocalCluster(folder)))
         else:
             system = RabbitMq(stack.enter_context(rabbitmq(folder)))

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from comparison import BUILDS, HERE, Quantity, compare, measure_library
+from comparison import HERE, RAFTQ, Quantity, compare, measure_library
 
 PACKAGES: Final = ("bullmq@6.9.0", "ioredis@6.2.0")
 BULLMQ: Final = "BullMQ 6.9"
@@ -33,7 +33,7 @@ def install_bullmq() -> None:
 
 
 def measure(batches: int, system: str) -> dict[Quantity, float]:
-    library = "raftq" if system in BUILDS else "bullmq"
+    library = "raftq" if system == RAFTQ else "bullmq"
     measured = measure_library(library, "node", "typescript_worker.mjs", batches, over_http=True)
     return {QUANTITY: measured["jobs_a_second"]}
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-BUILDS: Final = {"raftq": "pure", "compiled raftq": "compiled"}  # and their classes in the chart
 
 
 class Workload(NamedTuple):
@@ -101,30 +100,26 @@ rect { fill: var(--paper); }
 .name { font-size: 14px; font-weight: 600; }
 .grid { stroke: var(--grid); }
 .parity { stroke: var(--ink); }
-.pure { stroke: #2f81f7; stroke-width: 6; }
-.compiled { stroke: #d47616; stroke-width: 6; }"""
+.bar { stroke: #2f81f7; stroke-width: 12; }"""
 WIDTH, PLOT_LEFT, PLOT_RIGHT, LINE = 760, 370, 730, 22  # pixels
 
 
 class Row(NamedTuple):
-    """One workload of another system, such as ``"Celery 5.7"``, and of each build of raftq."""
+    """One workload of another system, such as ``"Celery 5.7"``, and of raftq."""
 
     system: str
     workload: Workload
     theirs: float
-    ours: list[float]
+    ours: float
 
-    def ratios(self) -> list[float]:
-        """Return the speed of each build divided by the other system's."""
-        is_rate = self.workload.unit == "/s"
-        return [it / self.theirs if is_rate else self.theirs / it for it in self.ours]
+    def ratio(self) -> float:
+        """Return raftq's speed divided by the other system's."""
+        return self.ours / self.theirs if self.workload.unit == "/s" else self.theirs / self.ours
 
     def cells(self) -> list[str]:
-        """Return the system, the workload, the system's figure, and each build's figure with its ratio."""
-        figures = [_rounded(it, 3) + self.workload.unit for it in (self.theirs, *self.ours)]
-        pairs = zip(figures[1:], self.ratios(), strict=True)
-        ours = [f"{figure}, {_rounded(ratio, 2)}×" for figure, ratio in pairs]  # noqa: RUF001
-        return [self.system, self.workload.label, figures[0], *ours]
+        """Return the system, the workload, the system's figure, and raftq's figure with the ratio."""
+        theirs, ours = (_rounded(it, 3) + self.workload.unit for it in (self.theirs, self.ours))
+        return [self.system, self.workload.label, theirs, f"{ours}, {_rounded(self.ratio(), 2)}×"]  # noqa: RUF001
 
 
 def _rounded(value: float, digits: int) -> str:
@@ -137,7 +132,7 @@ def _row(medians: Mapping[str, float], system: str, workload: Workload) -> Row |
     """Find a system by its name without the version."""
     for name, theirs in medians.items():
         if name.startswith(f"{workload.quantity}: {system} "):
-            ours = [medians[f"{workload.quantity}: {build}"] for build in BUILDS]
+            ours = medians[f"{workload.quantity}: raftq"]
             return Row(name.rpartition(": ")[2], workload, theirs, ours)
     return None
 
@@ -161,7 +156,7 @@ def _with_table(page: str, heading: str, rows: Sequence[Sequence[str]]) -> str:
 
 def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
     """Yield the lines of an SVG with a bar for each ratio, on a logarithmic scale."""
-    powers = [math.log2(it) for rows in sections.values() for row in rows for it in row.ratios()]
+    powers = [math.log2(row.ratio()) for rows in sections.values() for row in rows]
     low, high = min(-1, math.floor(min(powers))), math.ceil(max(powers))
 
     def x(power: float) -> int:
@@ -171,8 +166,6 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
     yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-labelledby="title">'
     yield '<title id="title">raftq\'s speed divided by that of other systems</title>'
     yield f'<style>\n{CHART_STYLE}\n</style>\n<rect width="{WIDTH}" height="{height}" rx="8"/>'
-    for left, (build, class_) in zip((16, 116), BUILDS.items(), strict=True):
-        yield f'<path class="{class_}" d="M{left} 24h20"/><text x="{left + 26}" y="28">{build}</text>'
     yield f'<text x="{x(0) - 10}" y="28" text-anchor="end">← raftq is slower</text>'
     yield f'<text x="{x(0) + 10}" y="28">raftq is faster (logarithmic scale) →</text>'
     for power in range(low, high + 1):
@@ -186,8 +179,7 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
             y += LINE
             label = row.workload.label.replace("`", "")
             yield f'<text x="16" y="{y}">{row.system}</text><text x="116" y="{y}">{label}</text>'
-            for above, class_, ratio in zip((8, 1), BUILDS.values(), row.ratios(), strict=True):
-                yield f'<path class="{class_}" d="M{x(0)} {y - above}H{x(math.log2(ratio))}"/>'
+            yield f'<path class="bar" d="M{x(0)} {y - 4}H{x(math.log2(row.ratio()))}"/>'
     yield "</svg>\n"
 
 

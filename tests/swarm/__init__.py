@@ -12,6 +12,4 @@ within a few dozen log entries.
 - ``teams``, ``team_tokens``: check that no operation has an effect beyond its token's permissions and quotas.
 - ``invariants``: compares each index and counter with a recount.
 - ``search``: runs episodes, and shrinks those that fail.
-
-Episodes lower constants of the state machine, so they need the pure Python build.
 """

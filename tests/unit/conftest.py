@@ -19,7 +19,6 @@ def clock() -> ManualClock:
 @pytest.fixture(autouse=True)
 def _busy_machine() -> Iterator[None]:
     """Give up on no function in a thread, and on no handshake of peers, only because the machine is busy."""
-    # Not with the fixture ``monkeypatch``, because scripts/e2e compiled leaves out every test that has it.
     with (
         patch("raftq.testing.clock.THREADS_S", WAIT_TIMEOUT_S),
         patch("raftq_cluster.backends.raft.transport.inbound.HANDSHAKE_S", WAIT_TIMEOUT_S),

@@ -159,51 +159,6 @@ def test_modules_have_docstrings() -> None:
     assert silent == []
 
 
-def compiled_modules() -> list[Path]:
-    hook = ast.parse(
-        (ROOT / "cluster/compiled_build.py").read_text()
-    )  # importing it needs hatchling
-    (globs,) = [ast.literal_eval(it.value) for it in hook.body if isinstance(it, ast.AnnAssign)]
-    return [path for name in globs for path in ROOT.glob(name)]
-
-
-def test_compiled_modules_do_not_reuse_name_of_compiled_exception() -> None:
-    """mypyc 2.5 gives the name the class of its first ``except``, so a later one raises TypeError."""
-    nodes = [node for path in compiled_modules() for node in ast.walk(ast.parse(path.read_text()))]
-    classes = {node.name for node in nodes if isinstance(node, ast.ClassDef)}
-    for function in [it for it in nodes if isinstance(it, ast.FunctionDef | ast.AsyncFunctionDef)]:
-        first: dict[str, str] = {}
-        for it in ast.walk(function):
-            if isinstance(it, ast.ExceptHandler) and it.name and it.type:
-                class_ = first.setdefault(it.name, ast.unparse(it.type))
-                assert class_ not in classes or class_ == ast.unparse(it.type), function.name
-
-
-def test_compiled_modules_do_not_mix_raw_json_with_bytes() -> None:
-    """msgspec's stubs derive ``Raw`` from ``bytes``, and the real class does not. So mypyc 2.5's type check fails."""
-    mixed = re.compile(r'(?:\.(?:value|result|job_header)|_json)\b.* or b""')
-    assert [path.name for path in compiled_modules() if mixed.search(path.read_text())] == []
-
-
-def test_compiled_modules_have_no_lazy_generator_expression() -> None:
-    """In the compiled build, all of it is calculated at once: a page of ten tasks would look at a million."""
-    found = []
-    for path in compiled_modules():
-        nodes = list(ast.walk(ast.parse(path.read_text())))
-        consumed = {
-            id(argument)
-            for node in nodes
-            if isinstance(node, ast.Call) and ast.unparse(node.func) != "islice"
-            for argument in node.args
-        }
-        found += [
-            f"{path.name}:{node.lineno}"
-            for node in nodes
-            if isinstance(node, ast.GeneratorExp) and id(node) not in consumed
-        ]
-    assert found == []
-
-
 @cache
 def anchors(page: Path) -> frozenset[str]:
     """Names under which GitHub links to the headings of a page."""

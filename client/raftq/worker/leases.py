@@ -652,7 +652,7 @@ class _Write(NamedTuple):
     lease: Lease
     change: Change
     contents: Contents  # the latest of the handler, even if an earlier change has written it
-    status: Any
+    status: object
 
     def mark_written(self) -> None:
         self.lease.written, self.lease.written_status = self.contents, self.status
@@ -746,8 +746,7 @@ def _write_of(lease: Lease) -> _Write:
 def _value_bytes(lease: Lease) -> int:
     """Return the size of the task's current value or job header, as an estimate for the size of the next one."""
     has_value = lease.channel.latest_contents.value is not UNSET
-    text = lease.task.value_json if has_value else lease.task.job_header_json
-    return len(text) if text else 0
+    return len((lease.task.value_json if has_value else lease.task.job_header_json) or b"")
 
 
 def _lost_tasks(error: DependencyError) -> list[Lost]:

@@ -1,7 +1,7 @@
 """Name the positions of fields, for code that reads a decoded operation, which consists of plain tuples.
 
-``INSERT_QUEUE`` is the position of ``Insert.queue``. They are literals, so that mypy knows the type of each field and
-mypyc inlines them. A test compares them with the classes.
+``INSERT_QUEUE`` is the position of ``Insert.queue``. They are literals, so that mypy knows the type of each field.
+A test compares them with the classes.
 """
 
 from typing import Final

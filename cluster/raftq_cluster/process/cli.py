@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -23,9 +23,6 @@ from raftq_cluster.config.settings import (
 from raftq_cluster.process.memory_limit import fit_to_memory
 from raftq_cluster.process.signals import SIGNAL_EXIT_BASE
 from raftq_cluster.process_memory import gc_paused, tune_memory
-
-# For --version: whether mypyc has compiled the state machine.
-_BUILD: Final = " (compiled)" if any(Path(__file__).parents[1].glob("core/machine.*.so")) else ""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -100,7 +97,7 @@ def load_settings(options: Mapping[str, Any]) -> Loaded:
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.version_option(package_name="raftq", message=f"%(prog)s %(version)s{_BUILD}")
+@click.version_option(package_name="raftq", message="%(prog)s %(version)s")
 @settings_flags
 @click.pass_context
 def raftqd(ctx: click.Context, /, **options: Any) -> int:

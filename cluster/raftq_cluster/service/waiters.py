@@ -278,9 +278,9 @@ class Waiters:
     def _choose(self, name: str, count: int, woken: dict[int, _Waiter]) -> None:
         """Add up to ``count`` idle waiters of a queue to ``woken``, the oldest first."""
         waiting = self._by_queue.get(name, {})
-        idle = filter(lambda w: not w.in_flight and w.order not in woken, waiting.values())
+        idle = (w for w in waiting.values() if not w.in_flight and w.order not in woken)
         if not self._backend.has_batch(name):
-            idle = filter(lambda w: name not in w.claim.batch_queues, idle)
+            idle = (w for w in idle if name not in w.claim.batch_queues)
         for waiter in islice(idle, count):
             waiter.woken_by.append(name)
             woken[waiter.order] = waiter

@@ -4,10 +4,9 @@ import argparse
 import os
 import sys
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
-from bench_table.earlier import built, run_alternately
+from bench_table.earlier import run_alternately, unpacked
 from bench_table.programs import PROGRAMS, scaled
 from bench_table.rows import regressions, save, table
 from bench_table.running import BenchmarkFailedError, run
@@ -38,9 +37,6 @@ def arguments() -> argparse.Namespace:
         help="also run the benchmarks of that commit, alternating with this version, and print the ratios",
     )
     parser.add_argument(
-        "--compiled", action="store_true", help="compile raftq first, which takes some minutes"
-    )
-    parser.add_argument(
         "--ratio",
         type=float,
         default=0.7,
@@ -60,9 +56,8 @@ def main() -> int:
     rows, ratios = [], []
     try:
         with ExitStack() as kept:
-            build = partial(built, is_compiled=given.compiled)
-            earlier = kept.enter_context(build(given.beside)) if given.beside else None
-            os.environ.update(kept.enter_context(build(None)))
+            earlier = kept.enter_context(unpacked(given.beside)) if given.beside else None
+            os.environ.update(kept.enter_context(unpacked(None)))
             for name in NAMES:
                 if given.name and name not in given.name:
                     continue

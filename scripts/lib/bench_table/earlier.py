@@ -23,7 +23,7 @@ from bench_table.running import BenchmarkFailedError, run
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 
-# Runs in the earlier commit, with its own ``bench_table``. Its command line would compile that version for every run.
+# Runs in the earlier commit, with its own ``bench_table``. Its command line may differ from ours.
 _MEASURE: Final = """
 import json, sys
 from bench_table.programs import PROGRAMS
@@ -35,7 +35,7 @@ json.dump({row.name: row.median for row in rows}, sys.stdout)
 
 
 @contextmanager
-def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
+def unpacked(commit: str | None) -> Iterator[dict[str, str]]:
     """Unpack a commit temporarily, and yield the environment in which Python uses it. None is this checkout."""
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
         source = ROOT if commit is None else Path(folder)
@@ -48,16 +48,7 @@ def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
         # ``bench_table`` has been in scripts/ and in scripts/lib/.
         (table,) = source.glob("scripts/**/bench_table/programs.py")
         scripts = str(table.parents[1])
-        pure = os.pathsep.join([f"{source}/client", f"{source}/cluster", scripts])
-        if is_compiled:
-            print(f"compiling {commit or 'this version'} …", file=sys.stderr, flush=True)
-            compiled = f"{folder}/compiled"
-            install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"]
-            hooks = os.environ | {"HATCH_BUILD_HOOKS_ENABLE": "true"}
-            subprocess.run([*install, compiled, str(source)], env=hooks, check=True)
-            yield {"PYTHONPATH": os.pathsep.join([compiled, scripts]), "PURE_PYTHONPATH": pure}
-        else:
-            yield {"PYTHONPATH": pure}
+        yield {"PYTHONPATH": os.pathsep.join([f"{source}/client", f"{source}/cluster", scripts])}
 
 
 def _measure_earlier(programs: Sequence[Program], environment: dict[str, str]) -> dict[str, float]:

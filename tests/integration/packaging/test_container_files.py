@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -56,27 +55,6 @@ def test_dockerfile_last_stage_has_no_run_and_no_root():
     assert f"--chown={uid}:{gid} /data {dockerfile.env['RAFTQ_DATA_DIR']}" in str(
         dockerfile.stages[-1]
     )
-
-
-@pytest.mark.parametrize(
-    ("argument", "expected"),
-    [
-        (None, ["apt-get", "apt-get", "hooks=true"]),
-        ("false", ["hooks=false"]),
-        ("no", ["COMPILED must be true or false"]),
-    ],
-)
-def test_dockerfile_compiles_unless_told_otherwise(argument, expected):
-    dockerfile = Dockerfile()
-    steps = [one for one in dockerfile.stages[0] if one.word == "RUN" and "COMPILED" in one.value]
-    stubs = 'apt-get() { echo apt-get; }; python() { echo "hooks=$HATCH_BUILD_HOOKS_ENABLE"; }'
-    ran = subprocess.run(
-        [shutil.which("bash"), "-euc", "\n".join([stubs, *(step.value for step in steps)])],
-        env={"COMPILED": argument or dockerfile.arguments["COMPILED"], "PATH": ""},
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False,
-    )  # fmt: skip
-    assert ran.stdout.splitlines() == expected
-    assert bool(ran.returncode) == (argument == "no")
 
 
 def test_compose_builds_image_with_default_arguments(compose):

@@ -95,13 +95,12 @@ def test_dockerfile_builds_and_node_behaves_as_pid_1(tmp_path):
     dockerfile = Dockerfile()
     sandbox = Sandbox(tmp_path / "root")
     sandbox.root.mkdir()
-    build(dockerfile, sandbox, COMPILED="false")  # compiling takes minutes: scripts/e2e compiled
+    build(dockerfile, sandbox)
     env = {name: sandbox.text(value) for name, value in dockerfile.env.items()}
     programs = Path(env["PATH"].split(":")[0])
     assert not list(programs.glob("pip*")), "nothing that installs is left"
     assert list(programs.glob("../lib/python*/site-packages/uvloop"))
     assert not list(programs.glob("../lib/python*/site-packages/pytest"))
-    assert not list(programs.glob("../lib/python*/site-packages/raftq_cluster/**/*.so"))
 
     ports = {f"RAFTQ_{name}": f"127.0.0.1:{free_ports(1)[0]}" for name in ("HTTP", "TEXT", "PEER")}
     env |= ports

@@ -105,8 +105,8 @@ class Sandbox:
         return str(self.path(said))
 
 
-def build(dockerfile: Dockerfile, sandbox: Sandbox, **arguments: str) -> None:
-    """Carry out the Dockerfile, with these ``--build-arg``. All stages have one root, so that paths stay what they are."""
+def build(dockerfile: Dockerfile, sandbox: Sandbox) -> None:
+    """Carry out the Dockerfile. All stages have one root, so that paths stay what they are."""
     folder = sandbox.root
     for stage in dockerfile.stages:
         for word, value in stage:
@@ -116,7 +116,7 @@ def build(dockerfile: Dockerfile, sandbox: Sandbox, **arguments: str) -> None:
             elif word == "COPY":
                 _copy(value, folder, sandbox)
             elif word == "RUN":
-                _run(sandbox.text(value), folder, dockerfile.arguments | arguments)
+                _run(sandbox.text(value), folder)
 
 
 def _copy(value: str, folder: Path, sandbox: Sandbox) -> None:
@@ -132,9 +132,9 @@ def _copy(value: str, folder: Path, sandbox: Sandbox) -> None:
             shutil.copytree(there, here, dirs_exist_ok=True)
 
 
-def _run(command: str, folder: Path, arguments: dict[str, str]) -> None:
+def _run(command: str, folder: Path) -> None:
     python = str(Path(sys.executable).parent)  # where "python" of the base image is, here
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | arguments
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     subprocess.run(
         ["sh", "-euc", command],
         cwd=folder,

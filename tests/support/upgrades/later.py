@@ -63,7 +63,7 @@ def _name_of(node: ast.stmt) -> str:
 def later_environment(folder: Path) -> dict[str, str]:
     """Write the later version into a folder, and return the environment in which Python imports it."""
     for source in (REPOSITORY / "client/raftq", REPOSITORY / "cluster/raftq_cluster"):
-        shutil.copytree(source, folder / source.name, ignore=shutil.ignore_patterns("*.so"))
+        shutil.copytree(source, folder / source.name)
     wire, node = _Package(folder / "raftq/wire"), _Package(folder / "raftq_cluster")
     node.update("core/rules", "NEWEST", f"= {LATER}")
     for recipe in (_add_task_field, _add_setting, _add_verb, _add_word):

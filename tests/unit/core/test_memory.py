@@ -6,12 +6,11 @@ from typing import Any
 import pytest
 from tests.support.state_machine.task_table import TaskTable, modify
 
-from raftq_cluster.core import machine
 from raftq_cluster.core import operations as op
 
 TASKS = 2_000
 VALUE_BYTES = 64
-MAX_BYTES = 330 if machine.__file__.endswith(".py") else 270  # the compiled build needs less
+MAX_BYTES = 330
 
 
 @pytest.mark.parametrize("fields", [{}, {"priority": 7}, {"group": "a customer"}])

@@ -555,8 +555,8 @@ class Engine:
             step(*arguments)
         except PeerError:
             raise  # the peer's fault: the network closes the connection
-        except LostCommitsError as lost:  # mypyc would give a shared name this type
-            self._callbacks.lost_commits(str(lost))
+        except LostCommitsError as error:
+            self._callbacks.lost_commits(str(error))
         except (StorageError, FormatTooNewError) as error:
             self.fail(str(error))
         except Exception as error:  # noqa: BLE001 - continuing after any error could lose writes

@@ -25,7 +25,6 @@ from raftq_cluster.core.field_types import (
     Rate,
     side_values_of,
 )
-from raftq_cluster.core.operations import Configure
 from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.state import State
@@ -84,10 +83,7 @@ TASK_KINDS: Final = frozenset({READY, WAITING, UNSORTED})
 LOG_KINDS: Final = (LOGS, CHUNK, TAIL)
 _TASK_VALUE: Final = TaskRow._fields.index("value")
 
-# The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
-# of SettingsRow.
-_CONFIGURE_TYPES: Final = get_type_hints(Configure, include_extras=True)
-_Setting: Final = GenericAlias(tuple, tuple(_CONFIGURE_TYPES[name] for name in SettingsRow._fields))
+_Setting: Final = GenericAlias(tuple, (*get_type_hints(SettingsRow, include_extras=True).values(),))
 _Task: TypeAlias = tuple[Positive, TaskRow]  # insertion number and fields
 # Pairs of a slot and its number. Names are hashed to slots, to limit the memory; see ``tables/first_versions``.
 _BySlot: TypeAlias = tuple[tuple[Annotated[int, Bounds(0, SLOTS - 1)], Positive], ...]

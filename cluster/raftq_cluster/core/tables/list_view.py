@@ -12,14 +12,11 @@ from collections.abc import Iterable, Iterator
 from typing import Final, Generic, TypeVar
 from weakref import ref
 
-from raftq_cluster.core.compiler_hints import mypyc_attr
-
 MAX_COPIED: Final = 1_000  # lists up to this length are copied, which is faster than a view
 
 T = TypeVar("T")
 
 
-@mypyc_attr(weakrefs=True)
 class ListView(Generic[T]):
     """A view of ``items`` as of the view's creation. It can be iterated only once. No member may be None.
 

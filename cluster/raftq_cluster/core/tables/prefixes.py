@@ -92,7 +92,7 @@ class PrefixTable:
 
     def readable(self, names: Iterable[str]) -> Iterable[str]:
         """Return the names without those that are away. The result is lazy."""
-        return filter(lambda name: not self.is_away(name), names) if self.moving else names
+        return (name for name in names if not self.is_away(name)) if self.moving else names
 
     def lease_end_ms(self, queue: str, granted_ms: int, now_ms: int) -> int:
         """Return until when a move extends a lease, because its holder could not renew it. 0 if it does not."""

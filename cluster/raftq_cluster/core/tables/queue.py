@@ -16,7 +16,6 @@ from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import Role, gc_after_ms, is_sqs_queue, role_of
-from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import (
     OptionalFields,
     batch_of,
@@ -53,7 +52,6 @@ from raftq_cluster.core.tables.usage import Usage
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
-@mypyc_attr(acyclic=True)
 class Task(Item):
     """A task: the fields of :class:`TaskRow`, and the task's position in its queue.
 

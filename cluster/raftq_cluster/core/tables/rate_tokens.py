@@ -133,7 +133,7 @@ class RateLimits:
         own.remove(name)
         if not _is_large(own):
             self._large.pop(prefix, None)
-        if len(own) == 0:
+        if not own:
             del self._by_prefix[prefix]
 
     def empty_at_us(self, name: str) -> int:
@@ -157,4 +157,4 @@ class RateLimits:
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""
         buckets = list(self._buckets.items())
-        return iter([(name, empty_at_us, full_ms) for name, (full_ms, empty_at_us) in buckets])
+        return ((name, empty_at_us, full_ms) for name, (full_ms, empty_at_us) in buckets)

@@ -6,7 +6,6 @@ more specific than a short one.
 ``min_lease_ms`` and ``max_lease_ms`` can come from different patterns. If they conflict, ``max_lease_ms`` wins.
 """
 
-from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import MAX_LEASE_MS, prefix_of
@@ -69,8 +68,7 @@ class SettingsRow(NamedTuple):
 
     def with_defaults(self, row: "SettingsRow") -> "SettingsRow":
         """Return these settings, with the unset fields taken from ``row``."""
-        # Typed as Any, because mypyc orders a union of the field types by memory address, which makes builds differ.
-        pairs: Iterator[tuple[Any, Any]] = zip(self, row, strict=True)
+        pairs = zip(self, row, strict=True)
         return SettingsRow._make(default if value is None else value for value, default in pairs)
 
     @property

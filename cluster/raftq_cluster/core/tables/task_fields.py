@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from functools import cache, lru_cache
 from typing import Any, Final
 
-from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import (
     JOB,
     PLAIN_TASK,
@@ -26,7 +25,6 @@ _DAY_MS: Final = 86_400_000
 _MAX_KEEP_MS: Final = 366 * _DAY_MS
 
 
-@mypyc_attr(acyclic=True)
 class SharedFields:
     """Fields of :class:`TaskRow` that a claim does not change. Do not write to them: other tasks may share the object.
 
@@ -59,7 +57,6 @@ class SharedFields:
     started: bool  # a copy of that optional field, because each claim reads it
 
 
-@mypyc_attr(acyclic=True)
 class Work:
     """Fields of :class:`TaskRow` that a claim changes. A ``modified`` of 0 stands for ``Task.created``."""
 

@@ -14,7 +14,6 @@ from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 from weakref import ref
 
-from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.tables.list_view import ListView, save_positions, view_of
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
@@ -33,8 +32,6 @@ BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 
 UNRANKED: Final = -(2**60)  # lower than the rank of any priority; see ``ReadyTasks.rank``
 
 
-# A base class and not a protocol, because the compiled build reads the fields of a protocol by name.
-@mypyc_attr(acyclic=True)
 class Item:
     """The fields of a task that orders and groups need."""
 

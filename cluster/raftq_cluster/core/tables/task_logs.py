@@ -16,7 +16,6 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq_cluster.core import log_records
-from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.log_records import INBOX, JOURNAL, STREAM
 from raftq_cluster.core.outcomes import ChunkRow, LogPage
 from raftq_cluster.core.stored_value import Value
@@ -30,7 +29,6 @@ _MAX_DIGITS: Final = 20  # of a position
 _by_start: Final = attrgetter("start")
 
 
-@mypyc_attr(acyclic=True)
 class Chunk:
     """Consecutive records of a log, from the position ``start`` up to the next chunk or the tail."""
 
@@ -80,7 +78,6 @@ class SavedLog(NamedTuple):
     end: int
 
 
-@mypyc_attr(acyclic=True)
 class Log:
     """One log. Its first chunk may begin before ``start``. ``tail`` has the records from ``tail_start`` on."""
 
@@ -137,7 +134,6 @@ class SavedLogs(NamedTuple):
     only_signals: tuple[str, ...] | None
 
 
-@mypyc_attr(acyclic=True)
 class TaskLogs:
     """The logs and the status of the task ``id``."""
 

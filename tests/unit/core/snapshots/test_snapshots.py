@@ -361,12 +361,15 @@ def test_free_memory_releases_tasks_without_gc() -> None:
         gc.enable()
 
 
-def test_dropped_machine_is_garbage_collected() -> None:
-    machine, value = machine_with_a_value()
-    assert getrefcount(value) > references_when_unused()
-    del machine
-    gc.collect()
-    assert getrefcount(value) == references_when_unused()
+def test_dropped_machine_releases_tasks_without_gc() -> None:
+    gc.disable()
+    try:
+        machine, value = machine_with_a_value()
+        assert getrefcount(value) > references_when_unused()
+        del machine
+        assert getrefcount(value) == references_when_unused()
+    finally:
+        gc.enable()
 
 
 def references_when_unused() -> int:

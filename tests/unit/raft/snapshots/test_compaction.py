@@ -260,8 +260,7 @@ async def test_task_churn_does_not_accumulate_gc_tracked_objects():
             del young
     tasks = log.applier.machine.tasks
     assert len(tasks) == 2 * MAX_YOUNG_TASKS
-    assert most <= MAX_YOUNG_TASKS
-    assert gc.is_tracked(next(iter(tasks.values()))) == (most > 0)  # the compiled build tracks none
+    assert 0 < most <= MAX_YOUNG_TASKS
 
 
 async def test_snapshot_starts_when_previous_content_is_gone():
