@@ -390,15 +390,6 @@ class DocStore:
                 break
         return result
 
-    def keys_of(self, query: Docs) -> list[str]:
-        """Return the keys of the first ``limit`` sets that a query selects by key."""
-        space = self.namespaces.get(query.namespace)
-        return (
-            []
-            if space is None
-            else [it.key for it in islice(_selected_sets(space, query), query.limit)]
-        )
-
     def names(self, query: Namespaces) -> list[str]:
         """Return the names of the namespaces that match a query, including those without docs."""
         return list(self.namespaces.matching(query.prefixes, query.names))

@@ -1,5 +1,6 @@
 """Report claims, attempts and ends to the job history, which is outside the state; see ``tables/history``."""
 
+import re
 from typing import Final
 
 from raftq.wire.names import HISTORY_HEADER
@@ -8,7 +9,8 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
-_HISTORY_OFF: Final = f'"{HISTORY_HEADER}":"off"'.encode()  # headers are stored as compact JSON
+# Faster than decoding for each event. Headers are compact JSON, in which a quote within a string follows a backslash.
+_HISTORY_OFF: Final = re.compile(f'[{{,]"{HISTORY_HEADER}":"off"'.encode())
 
 
 def record_claim(state: State, task: Task) -> None:
@@ -24,7 +26,7 @@ def record_event(
     retention_ms = queue.history_ms
     if queue.effective.history_ms is None and queue.name in state.docs.functions:
         retention_ms = state.docs.functions[queue.name].history_ms
-    if _HISTORY_OFF in headers_of(task.shared.optional):
+    if (headers := headers_of(task.shared.optional)) and _HISTORY_OFF.search(headers):
         retention_ms = 0
     count = len(state.history.events)
     state.history.add(kind, task, by, after, retention_ms)

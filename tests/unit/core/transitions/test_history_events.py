@@ -9,7 +9,6 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.queries import Docs
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -65,15 +64,6 @@ def test_delete_forgets_claim_time_after_history_is_turned_off() -> None:
     assert (events_of(machine, 20, off, delete), machine.history.claimed_at) == ([], {})
 
 
-def test_keys_of_lists_sets_in_range() -> None:
-    machine = Machine()
-    docs = op.DocParts([op.DocInsert("n", key, "", key) for key in "abcd"])
-    events_of(machine, 10, MODIFY._replace(more=op.More(docs)))
-    query = Docs("n", (), None, "b", "d", limit=9, omit_values=True)
-    assert machine.docs.keys_of(query) == ["b", "c"]
-    assert machine.docs.keys_of(query._replace(namespace="other")) == []
-
-
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
@@ -121,7 +111,8 @@ def test_only_the_event_that_ends_a_workflow_has_its_journal() -> None:
 
 def test_task_with_the_header_of_a_bulk_run_has_no_events() -> None:
     machine, optional = running(), with_fields((), headers=b'{"raftq-history":"off"}')
-    inserts = [op.Insert("q", "bulk", optional=optional), op.Insert("q", "plain")]
+    similar = with_fields((), headers=rb'{"not \"raftq-history":"off"}')
+    inserts = [op.Insert("q", "bulk", optional=optional), op.Insert("q", "plain", optional=similar)]
     deletes = [op.Delete(it.id, 0) for it in inserts]
     operations = MODIFY._replace(inserts=inserts), MODIFY._replace(deletes=deletes)
     assert len(events_of(machine, 20, *operations)) == 1
