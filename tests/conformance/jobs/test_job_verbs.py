@@ -424,8 +424,8 @@ async def test_cancel_reaches_a_workflow_before_its_children_even_later_ones(sho
     (parent,) = await shop.client.claim("/shop/sync", limit=1)
     shop.clock.now_ms += 5
     children = [
-        Insert(MAIL, {}, id=id_, kind="job", group="acme", parent="w", headers=headers)
-        for id_, headers in {"plain": {}, "undoable": {"raftq-shield": "on"}}.items()
+        Insert(MAIL, {}, id=id_, kind="job", group="acme", parent="w", headers={header: "on"})
+        for id_, header in {"plain": 'not "raftq-shield', "undoable": "raftq-shield"}.items()
     ]
     await shop.client.modify(inserts=children, appends=[Append("w", 1, 0, "children")])
     await shop.client.release(parent)

@@ -8,11 +8,11 @@ from raftq.wire import documents as wire
 from raftq.wire.names import SHIELD_HEADER, is_done_queue
 from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.protocol.responses import task_document
+from raftq_cluster.service.protocol.responses import decode_headers, task_document
 
 MAX_DEPTH: Final = 100  # ancestors of one task; reused ids can also form a cycle
-_SHIELDED: Final = f'"{SHIELD_HEADER}":"on"'.encode()  # headers are stored as compact JSON
 
 
 class Ancestry:
@@ -35,7 +35,7 @@ class Ancestry:
             rows = [it for it in (await reader.read(query)).value if not is_done_queue(it.queue)]
             found = {it.id: task_document(it, with_value=False, now_ms=now_ms) for it in rows}
             self._tasks |= found
-            self.shielded |= {it.id for it in rows if _SHIELDED in headers_of(it.optional)}
+            self.shielded |= {it.id for it in rows if _is_shielded(it)}
             ids = {it.parent for it in found.values() if it.parent} - self._tasks.keys()
         workflows = defaultdict[str, list[str]](list)  # by queue
         for task in self._tasks.values():
@@ -51,3 +51,7 @@ class Ancestry:
         while task.parent and task.parent in self._tasks and len(found) < MAX_DEPTH:
             found.append(task := self._tasks[task.parent])
         return found
+
+
+def _is_shielded(row: TaskRow) -> bool:
+    return decode_headers(headers_of(row.optional) or b"{}").get(SHIELD_HEADER) == "on"
