@@ -37,6 +37,7 @@ OF_ONE_SHARD = {
     "test_import_accepts_spent_rate_tokens_of_group": _FILES,
     "test_backup_disconnects_stalled_reader": _FILES,
     "test_import_is_rejected_by_stopping_node": _FILES,
+    "test_import_that_is_interrupted_has_an_unknown_outcome": _FILES,
     "test_import_stops_at_full_store_and_resumes_with_space": _FILES,
     "test_backup_over_export_limit_is_rejected": _FILES,
     "test_backup_ends_on_disconnect": _FILES,

@@ -139,10 +139,7 @@ async def import_state(
     """
     channel = HttpChannel(await _choose_node(addresses, credentials), credentials)
     try:
-        flags = ["paused=true"] if is_paused else []
-        if replaces:
-            flags.append("replace=true")
-        path = f"{IMPORT_PATH}?{'&'.join(flags)}" if flags else IMPORT_PATH
+        path = f"{IMPORT_PATH}?paused={is_paused}&replace={replaces}".lower()
         # To replace its data, the node starts the import only after the upload, when it has verified the file.
         reply = await channel.upload("POST", path, chunks, is_slow=replaces)
         return decode(reply, ImportReply)

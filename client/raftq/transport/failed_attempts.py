@@ -26,9 +26,8 @@ from raftq.errors import (
 )
 from raftq.transport.cluster_ids import Node, OtherCluster
 from raftq.wire.documents import Document
-from raftq.wire.history import DeleteRequest
 from raftq.wire.jobs import BulkRequest
-from raftq.wire.membership import ClusterChange
+from raftq.wire.membership import ClusterChange, MovePrefixRequest
 
 KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
 _MAX_RETRY_S: Final = KEY_LIFETIME_S - 30.0  # a retry must arrive before its key is forgotten
@@ -40,8 +39,9 @@ class FailedAttempts:
     def __init__(self, document: Document, began_at: float) -> None:
         self.key = getattr(document, "idempotency_key", "")
         # The client gives a key to every request that changes something, except to those that are harmless to repeat.
-        self._changes_state = bool(self.key) or isinstance(
-            document, ClusterChange | DeleteRequest | BulkRequest
+        is_move = isinstance(document, MovePrefixRequest) and document.action != "status"
+        self._changes_state = (
+            bool(self.key) or is_move or isinstance(document, ClusterChange | BulkRequest)
         )
 
         # For the decision whether to retry.

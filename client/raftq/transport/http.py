@@ -19,6 +19,7 @@ from yarl import URL
 from raftq.errors import (
     ConnectionLost,
     MisuseError,
+    OutcomeUnknown,
     ProtocolError,
     RaftqError,
     UntrustedCertificate,
@@ -233,7 +234,7 @@ class HttpChannel:
     ) -> bytes:
         """Stream ``chunks`` as the request body, and return the JSON response. Raises as :meth:`download`.
 
-        With ``is_slow``, the response may take any time.
+        With ``is_slow``, the response may take any time. If it is lost, the error is ``OutcomeUnknown``.
         """
         read_s = None if is_slow else _STREAM_READ_S
         headers = {} if chunks is None else {"Content-Type": "application/octet-stream"}
@@ -245,7 +246,10 @@ class HttpChannel:
                 if response.status != _OK:
                     raise self._response_error(response, answer)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise self._request_error(error) from error
+            failure = self._request_error(error)
+            is_sent = isinstance(failure, ConnectionLost) and failure.maybe_applied
+            detail = f"it is not known whether the call was applied: {failure.detail}"
+            raise (OutcomeUnknown(detail) if is_sent else failure) from error
         return answer
 
     def _stream(

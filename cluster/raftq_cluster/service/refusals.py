@@ -9,7 +9,7 @@ from raftq.wire.codes import CODES
 from raftq.wire.documents import FailedPart as FailedPartDocument
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MalformedError
-from raftq_cluster.core.outcomes import Failed, FailedDoc, NotDone, Refused
+from raftq_cluster.core.outcomes import STORE_FULL, Failed, FailedDoc, NotDone, Refused
 
 _TYPE_PREFIX = "urn:raftq:problem:"
 RETRY_AFTER_MS = 1_000  # the delay that is suggested to clients for retryable refusals
@@ -39,6 +39,12 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
         # No retry is suggested after an unknown outcome, because without an idempotency key it could do the work twice.
         retry_later = CODES[code].retryable and code != "outcome_unknown"
         self.retry_after_ms = RETRY_AFTER_MS if retry_later else None
+
+    def add_effect(self, effect: str) -> None:
+        """Record what earlier steps of the request may have left. A passing failure then has an unknown outcome."""
+        self.detail += f"; {effect}: repeat the request"
+        if CODES[self.code].retryable and self.code != STORE_FULL:  # a limit has to be raised first
+            self.code, self.retry_after_ms, self.args = "outcome_unknown", None, (self.detail,)
 
     @property
     def status(self) -> int:

@@ -592,7 +592,14 @@ class Service:
                 _log.warning("the file is verified: an import now replaces all data")
             incoming = read(chunks, self._check_capacity)
             header = await incoming.open()
-            await self._call_backend(self._backend.import_state(incoming))
+            if self.shared.is_stopping:
+                raise refusal_of(STOPPING, self._backend.status().index)
+            try:
+                await self._call_backend(self._backend.import_state(incoming))
+            except Refusal as refusal:
+                if refusal.code != "import_refused":
+                    refusal.add_effect("the import may be unfinished")
+                raise
         footer = incoming.footer()
         return ImportReply(
             id=incoming.id,

@@ -24,8 +24,11 @@ from raftq.wire.export_file import (
     RecordCounts,
     Writer,
 )
+from raftq_cluster.backends import state_import
 from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import NotDone
+from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import DOC, DOC_SET, QUEUE, READY, VERSION
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.service.backup import MAX_COUNT, MAX_RECORDS
@@ -338,6 +341,34 @@ async def test_import_is_rejected_by_stopping_node() -> None:
         with pytest.raises(Refusal, match="the node is stopping") as refused:
             await node.service.import_state(pieces())
         assert refused.value.code == "unavailable"
+        assert (await node.service.read(Time())).value  # no import is unfinished
+
+
+@pytest.mark.parametrize("cause", ["stopping", "stalled", "no_quorum"])
+async def test_import_that_is_interrupted_has_an_unknown_outcome(
+    cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_import, "RETRY_TIMEOUT_S", 0)
+    async with serving() as source:
+        await fill(source)
+        data = await backup(source)
+    async with serving() as node:
+
+        async def pieces() -> AsyncIterator[bytes]:
+            yield data[:1_000]  # the header, with which the import begins
+            if cause == "stalled":
+                raise Refusal("request_timeout", "no more of the file arrived")
+            if cause == "stopping":
+                node.service.drain()
+            else:
+                no_leader = asyncio.get_running_loop().create_future()
+                no_leader.set_result((0, [NotDone("unavailable", "no leader is known")]))
+                monkeypatch.setattr(state_import, "submitted", lambda *_: no_leader)
+            yield data[1_000:]
+
+        with pytest.raises(Refusal, match="the import may be unfinished") as refused:
+            await node.service.import_state(pieces())
+        assert (refused.value.code, refused.value.retry_after_ms) == ("outcome_unknown", None)
 
 
 async def test_export_yields_to_event_loop() -> None:

@@ -169,7 +169,7 @@ def test_import_resumes_on_other_node_after_node_death(
         feeding.feed(data[: len(data) // 2])
         until(lambda: unfinished(cluster.text_url(follower)), "the import has begun")
         cluster.kill(follower)
-        feeding.end(5)
+        assert "outcome_unknown" in feeding.end(7)
         cluster.kill()
         cluster.start()
         until(lambda: unfinished(cluster.text_url()), "the import is unfinished")

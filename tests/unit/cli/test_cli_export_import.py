@@ -1,5 +1,6 @@
 """``raftq export`` and ``raftq import`` without a node: files, words, and which ports are asked."""
 
+import asyncio
 import json
 import os
 from pathlib import Path
@@ -10,8 +11,8 @@ from tests.support.client.raftq_command import cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.backup import opened_for_writing
-from raftq.client.backup import export, http_addresses
-from raftq.errors import ConnectionLost, RaftqError, Unavailable
+from raftq.client.backup import abandon_import, export, http_addresses, import_state
+from raftq.errors import ConnectionLost, OutcomeUnknown, RaftqError, Unavailable
 from raftq.transport.credentials import Credentials
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import parse_urls
@@ -207,3 +208,19 @@ async def test_export_does_not_fail_over_after_partial_header(
     monkeypatch.setattr(HttpChannel, "probe", AsyncMock(return_value=200))
     with pytest.raises(ConnectionLost):
         await export(parse_urls("http://a:1,b:1"), Credentials(), bytearray().extend)
+
+
+@pytest.mark.asyncio
+async def test_import_without_response_has_unknown_outcome():
+    async def hang_up(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.close()
+
+    async def chunks():
+        yield WHOLE
+
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
+        node = parse_urls(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"), Credentials()
+        for request in (import_state(*node, chunks()), abandon_import(*node)):
+            with pytest.raises(OutcomeUnknown):
+                await request

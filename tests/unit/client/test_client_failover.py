@@ -232,6 +232,16 @@ def test_failed_attempts_keeps_outcome_unknown_of_bulk_request(document):
     assert isinstance(attempts.final_error(unknown), raftq.OutcomeUnknown)
 
 
+@pytest.mark.parametrize("action", ["start", "cancel", "status"])
+def test_failed_attempts_keeps_outcome_unknown_of_prefix_move(action):
+    request = membership.MovePrefixRequest(prefix="news", shard="mail", action=action)
+    attempts, unknown = FailedAttempts(request, 0.0), raftq.OutcomeUnknown("leader lost")
+    attempts.add(unknown)
+    attempts.add(last := raftq.Unavailable("no leader"))
+    expected = raftq.Unavailable if action == "status" else raftq.OutcomeUnknown
+    assert type(attempts.final_error(last)) is expected
+
+
 @pytest.mark.asyncio
 async def test_failover_never_raises_outcome_unknown_for_reads():
     with pytest.raises(raftq.ConnectionLost):

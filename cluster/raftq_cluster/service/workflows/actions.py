@@ -327,9 +327,7 @@ async def fork(
             if refusal.code == "dependency":
                 continue
             if id_:  # the request has had an effect
-                refusal.detail += f"; the fork {id_} may be incomplete: repeat the request"
-                if refusal.code == "unavailable":
-                    raise Refusal("outcome_unknown", refusal.detail) from refusal
+                refusal.add_effect(f"the fork {id_} may be incomplete")
             raise
         return store.index, api.ForkWorkflowReply(id=id_)
     code = "outcome_unknown" if id_ else "unavailable"
