@@ -767,6 +767,7 @@ class AsyncClient:
         key: str = "",
         text: str = "",
         id: str = "",  # noqa: A002 - the field's name
+        idempotency_key: str = "",
     ) -> int:
         """Delete the records that :meth:`search_history` finds with these filters, on all nodes. Return their number.
 
@@ -778,7 +779,9 @@ class AsyncClient:
             queue=queue, id=id, key=key, text=text, group=_group_filter(group)
         )
         return (
-            await self._calls.reply("delete_history", request, history_wire.DeleteReply)
+            await self._calls.change(
+                "delete_history", request, history_wire.DeleteReply, idempotency_key
+            )
         ).deleted
 
     async def workflows(  # noqa: PLR0913 - the fields of the request

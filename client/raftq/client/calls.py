@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import count
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import astuple
@@ -36,13 +36,9 @@ from raftq.transport.api import CallResult, Transport
 from raftq.transport.clock import Clock
 from raftq.transport.event_loop import enter_loop, running_loop
 from raftq.wire import documents
-from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.durations import duration_ms
 from raftq.wire.events import EventsRequest
-from raftq.wire.groups import ResumeGroupRequest
-from raftq.wire.jobs import ActionRequest, NewJobRequest, ScheduleRequest
 from raftq.wire.membership import ClusterReply, ClusterRequest
-from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.sizes import DEFAULT_VALUE_BYTES, body_limit
 from raftq.wire.streams import StreamRequest
 from raftq.wire.task_logs import LogsRequest
@@ -83,6 +79,10 @@ def refuse_workflow_body() -> None:
             "the body of a workflow cannot call the cluster directly, because each replay would repeat that:"
             ' write flow.enqueue(…) or flow.child(…), or make the call in a step, as in flow.step(handle.send, "paid")'
         )
+
+
+class _Keyed(Protocol):
+    idempotency_key: str
 
 
 class NodeLimits(NamedTuple):
@@ -217,14 +217,7 @@ class Calls:
     async def change(
         self,
         verb: str,
-        document: documents.ModifyRequest
-        | documents.RenewRequest
-        | ConfigureRequest
-        | ResumeGroupRequest
-        | ClaimDocsRequest
-        | ActionRequest
-        | NewJobRequest
-        | ScheduleRequest,
+        document: _Keyed,
         reply_type: type[R],
         idempotency_key: str,
         matches_request: Callable[[R], bool] = lambda _reply: True,
@@ -235,7 +228,7 @@ class Calls:
             OutcomeUnknown: the transport raised it, or ``matches_request`` rejects the reply.
         """
         document.idempotency_key = key = idempotency_key or self.new_key()
-        answer = await self.request(verb, document, reply_type)
+        answer = await self.request(verb, cast("documents.Document", document), reply_type)
         if not matches_request(answer.reply):
             reason = "it is not known whether the call was applied: the response does not match it"
             raise OutcomeUnknown(reason, idempotency_key=key)

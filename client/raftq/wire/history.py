@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
-from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
+from raftq.wire.documents import Document, IdempotencyKey, Reply, TimeMs, TopLevelReply
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.journal.signals import SignalState
 from raftq.wire.open_sets import Open
@@ -234,9 +234,11 @@ class DeleteRequest(Selection):
     """Delete the matching records of all tasks that have ended so far, with their attempts, on every node.
 
     The filters are those of a search, which shows what would be deleted; give at least one. You need
-    the admin and read permissions for ``queue``, or for all queues if you name none. A retry is harmless.
+    the admin and read permissions for ``queue``, or for all queues if you name none.
     To select an app, give ``queue`` as ``/shop/*``: ``/shop`` matches only a queue of that name.
     """
+
+    idempotency_key: IdempotencyKey = ""
 
 
 class DeleteReply(TopLevelReply, kw_only=True):

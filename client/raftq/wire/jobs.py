@@ -247,6 +247,7 @@ class BulkRequest(TaskFilter, kw_only=True):
     force: bool = False
     claimant: Claimant = ANONYMOUS
     dry_run: bool = False
+    idempotency_key: IdempotencyKey = ""
     cursor: Annotated[
         str,
         Meta(pattern=r"^([0-9]{1,16}:[0-9]{1,18}(-[0-9]{1,18}){0,2}(:[^\x00-\x20]{1,256})?)?\Z"),
@@ -262,7 +263,7 @@ class DeleteTasksRequest(BulkRequest, kw_only=True):
     The filter is as in a list of jobs. Tasks that were inserted or changed after ``before`` are left alone; the default is
     the time of the first page. Workflows that have not ended are skipped without ``force``, because their compensations
     would not run. With ``group``, so are their unfinished children. A page that is retried does not count the tasks that
-    it has already deleted.
+    it has already deleted. With an idempotency key, the first page needs ``before``, so that a retry spares later tasks.
     """
 
     queue: Annotated[str, Meta(max_length=256)] = ""

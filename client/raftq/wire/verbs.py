@@ -364,7 +364,7 @@ _ALL: Final = (
         history.DeleteRequest,
         history.DeleteReply,
         "Delete records of the job history on all nodes",
-        (*_BODY_ERRORS, "store_full", "unavailable", "outcome_unknown"),
+        (*_WRITE_ERRORS, "store_full"),
     ),
     VerbSpec(
         "workflows",

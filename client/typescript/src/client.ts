@@ -186,6 +186,9 @@ export class Client<App = AnyApp> {
   /** Calls any JSON endpoint, with failover. `fields` are the body, or the query of a GET or DELETE. */
   async request<R = unknown>(method: Method, path: string, fields?: object, options?: CallOptions): Promise<R> {
     checkOptions(options, CALL);
+    // A bulk change needs a time, so that a retry spares later tasks. A caller who repeats a key must repeat that too.
+    if (/^\/v1\/(delete|move)-tasks$/.test(path) && !options?.idempotencyKey)
+      fields = { before: (await this.request<{ now: number }>("GET", "/v1/time", {}, options)).now, ...fields };
     return this.#transport.call(method, path, fields, options);
   }
 

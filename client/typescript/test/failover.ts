@@ -57,6 +57,14 @@ export function failoverTests(port: number): void {
     assert.equal(await count(queue), 1);
   });
 
+  test("a bulk deletion gets a time, without which a retry would delete later tasks", async () => {
+    const queue = newQueue();
+    const deleted = (options = {}) => direct.request<{ count: number }>("POST", "/v1/delete-tasks", { queue }, options);
+    await direct.enqueue(queue, {});
+    await assert.rejects(deleted({ idempotencyKey: "k" }), { code: "invalid", message: /before/ });
+    assert.equal((await deleted()).count, 1);
+  });
+
   test("a call fails over and is applied once", async () => {
     const queue = newQueue();
     const [silent, lossy] = [await startProxy(port, "silent"), await startProxy(port, "loses replies")];

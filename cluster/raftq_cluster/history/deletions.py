@@ -11,19 +11,22 @@ search waits only for the deletions in queues that it reads.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from hashlib import blake2b
+from typing import Final, NamedTuple, cast
 
-from msgspec import DecodeError, Struct, json
+from msgspec import DecodeError, Struct, json, structs
 
-from raftq.wire.history import Selection
+from raftq.wire.history import DeleteRequest, Selection
 from raftq.wire.names import companion_queue, prefix_of
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import DocRow, NotDone, Refused
+from raftq_cluster.core.outcomes import DocRow, Modified, NotDone, Refused
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, matches
 from raftq_cluster.core.queries import Docs
+from raftq_cluster.core.request_header import HeaderTuple, RequestHeader
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Database
 from raftq_cluster.history.search import Cursor
@@ -66,9 +69,9 @@ class Deletions:
         return docs
 
     async def add(
-        self, id_: str, selection: Selection, expires: int, tenant: str, space: Space
-    ) -> None:
-        """Replicate a deletion. It bypasses the service, so that a full node accepts it too.
+        self, id_: str, request: DeleteRequest, expires: int, tenant: str, space: Space
+    ) -> str:
+        """Replicate a deletion, and return its id: for a retry, the first attempt's. A full node accepts it too.
 
         So deletions have a small part of the store to themselves. A token can use half of what the others leave of it.
         A deletion is also charged to the prefix of its pattern, and refused beyond the headroom of that prefix's cap.
@@ -79,10 +82,14 @@ class Deletions:
         if _size_of(own) >= max_bytes - _size_of(docs):
             detail = f"{len(docs)} deletions are in force, {len(own)} of them yours; retry when the oldest have expired"
             raise BackendError("too_busy", detail)
+        selection = structs.replace(request, idempotency_key="")
+        fingerprint = blake2b(json.encode(selection), digest_size=FINGERPRINT_BYTES).digest()
+        header = RequestHeader(request.idempotency_key, fingerprint, tenant)
         value = json.encode(_Order(selection, expires))
         key = companion_queue(prefix_of(selection.queue), f"/{id_}")  # see ``docs.charged_name``
         insert = op.DocInsert(NAMESPACE, key, tenant, id_, value=value)
-        await self._submit(space.with_caps(_modify(op.DocParts([insert]))))
+        outcome = await self._submit(space.with_caps(_modify(op.DocParts([insert]), header)))
+        return outcome.docs_inserted[0].id
 
     async def apply(
         self,
@@ -150,14 +157,15 @@ class Deletions:
                 if error.code != "dependency":
                     raise
 
-    async def _submit(self, modify: op.Operation) -> None:
+    async def _submit(self, modify: op.Operation) -> Modified:
         _, (outcome,) = await submitted(self._backend.submit, [modify])
         if isinstance(outcome, Refused | NotDone):
             raise BackendError(outcome.code, outcome.detail)
+        return cast("Modified", outcome)
 
 
-def _modify(docs: op.DocParts) -> op.Modify:
-    return op.Modify(op.MODIFY, (), "", more=op.More(docs))
+def _modify(docs: op.DocParts, header: HeaderTuple = ()) -> op.Modify:
+    return op.Modify(op.MODIFY, header, "", more=op.More(docs))
 
 
 def overlap(one: str, other: str) -> bool:

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Final
 
 from raftq.wire.durations import DAY_MS
-from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
+from raftq.wire.history import DEFAULT_HISTORY_MS, DeleteRequest
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
@@ -119,12 +119,12 @@ class History:
         await self._deletions.apply(deletions, patterns)
         return await self._database.read(generator)
 
-    async def delete(self, id_: str, selection: Selection, tenant: str, space: Space) -> int:
+    async def delete(self, id_: str, selection: DeleteRequest, tenant: str, space: Space) -> int:
         """Delete records on all nodes, under a new unique id. Return how many this node had."""
         pattern = selection.queue or "*"
         last_expiry = await self.read(store.last_expiry(pattern), patterns=())
         expires = await self._end_of_retention(last_expiry, pattern) + DAY_MS
-        await self._deletions.add(id_, selection, expires, tenant, space)
+        id_ = await self._deletions.add(id_, selection, expires, tenant, space)
         try:
             return await self.read(store.deleted_records(id_), [pattern])
         except BackendError as error:  # ``unavailable`` would say that nothing is deleted

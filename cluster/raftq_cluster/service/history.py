@@ -22,6 +22,7 @@ from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
+from raftq_cluster.service.names import check_key
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
@@ -107,6 +108,7 @@ class HistoryView:
 
     async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:
         """Delete records on all nodes. ``id_`` is a new id for this deletion."""
+        check_key(request.idempotency_key)
         pattern = request.queue or EVERYWHERE
         # With ``read``, a search with the same filters shows exactly the records that would be deleted.
         for permission in (permissions.ADMIN, permissions.READ):

@@ -5,9 +5,7 @@ from dataclasses import replace
 import pytest
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
 
-from raftq.errors import ConnectionLost, OutcomeUnknown
-from raftq.transport.failed_attempts import FailedAttempts
-from raftq.wire.history import DeleteRequest
+from raftq.errors import OutcomeUnknown
 from raftq_cluster.history import search
 from raftq_cluster.history.database import SqlGenerator
 
@@ -88,12 +86,6 @@ async def test_delete_history_reports_unknown_outcome_if_one_shard_is_down() -> 
         shards.lose("mail")
         with pytest.raises(OutcomeUnknown):
             await client.delete_history(text="ada")
-
-
-async def test_client_reports_unknown_outcome_of_delete_history() -> None:
-    attempts = FailedAttempts(DeleteRequest(text="ada"), began_at=0)
-    attempts.add(lost := ConnectionLost("reset", maybe_applied=True))
-    assert isinstance(attempts.final_error(lost), OutcomeUnknown)
 
 
 async def test_search_history_has_logs_of_retrying_task_from_all_shards() -> None:

@@ -217,7 +217,9 @@ def _delete(
         place = " and ".join(queues) or "all queues"
         conditions = "".join(f" with the {name} {value!r}" for name, value in selection.items())
         invocation.confirm(f"Delete all records of {place}{conditions}?")
-        count = sum(client.delete_history(queue=it, **selection) for it in queues)
+        key = invocation.idempotency_key
+        keys = dict(zip(queues, (key, key and f"{key}.2"), strict=False))
+        count = sum(client.delete_history(it, idempotency_key=keys[it], **selection) for it in keys)
         invocation.say(f"deleted {_counted(count)}")
 
 

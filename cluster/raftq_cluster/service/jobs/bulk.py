@@ -81,6 +81,9 @@ async def _delete_under(
 def _start(request: api.BulkRequest, now_ms: int) -> tuple[api.BulkReply, str, str]:
     """Return an empty reply, and the position and the queue at which a request continues."""
     before, _, rest = request.cursor.partition(":")
+    if request.idempotency_key and request.before is UNSET and not (before or request.dry_run):
+        detail = "an idempotency key needs before, or a retry would also change later tasks"
+        raise Refusal("invalid", f"{detail}: send the cluster time", field="before")
     position, _, queue = rest.partition(":")
     before_ms = int(before or (now_ms if request.before is UNSET else request.before))
     reply = api.BulkReply(count=0, workflows=0, claimed=0, before=before_ms)
