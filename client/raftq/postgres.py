@@ -24,7 +24,7 @@ from msgspec import UNSET, Raw
 
 from raftq.errors import InvalidRequest
 from raftq.model.values import encode_json, encode_value
-from raftq.wire.documents import TaskKind
+from raftq.wire.documents import OptionsFrom, TaskKind
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.formats import MalformedError, value_text
 from raftq.wire.sizes import MAX_VALUE_BYTES
@@ -47,6 +47,7 @@ _PARAMETER_TYPES: Final = {
     "task_key": "text",
     "kind": "text",
     "job_header": "json",
+    "options_from": "text",
 }
 _SCHEMA: Final = "raftq"
 
@@ -68,6 +69,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     key: str = "",
     kind: TaskKind = "task",
     job_header: Mapping[str, Any] | None = None,
+    options_from: OptionsFrom = "record",
     wake: bool = False,
     schema: str = "",
     max_value_bytes: int = MAX_VALUE_BYTES,
@@ -91,6 +93,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         key: if a task of the queue has this key when your transaction commits, in any state, nothing is inserted.
         kind: whether the task is a ``job`` or a ``workflow``.
         job_header: raftq's own fields of a job, such as ``traceparent``.
+        options_from: as in :class:`~raftq.Insert`.
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.
         schema: the database schema that has raftq's tables. Default: ``RAFTQ_POSTGRES_SCHEMA``, or ``raftq``.
@@ -123,6 +126,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         "task_key": key,
         "kind": kind,
         "job_header": _json_text(encode_json(dict(job_header))) if job_header else None,
+        "options_from": options_from,
     }
     if value_bytes is not UNSET:
         call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")

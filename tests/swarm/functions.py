@@ -6,14 +6,27 @@ from typing import Any, Final
 
 from raftq.wire.names import FUNCTIONS_SUFFIX, MAX_EXPIRED_LEASES, role_of
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import JOB, PLAIN_TASK, WORKFLOW, OptionalFields
+from raftq_cluster.core.field_types import (
+    FROM_CODE,
+    FROM_RECORD,
+    FROM_STUB,
+    JOB,
+    PLAIN_TASK,
+    WORKFLOW,
+    OptionalFields,
+)
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified, Outcome, Renewed, TaskRow
 from raftq_cluster.core.tables.functions import Function
 from tests.swarm.binding import HOLDER
 from tests.swarm.steps import Entry, is_finished, require
 
-_RECORDS: Final = (b"{}", b'{"keep_ms":60000}', b'{"expires_ms":500}')
+_RECORDS: Final = (
+    b"{}",
+    b'{"keep_ms":60000}',
+    b'{"expires_ms":500}',
+    b'{"keep_ms":60000,"expires_ms":500,"external":true}',
+)
 _UNDECLARED: Final = Function(PLAIN_TASK, 0, 0, 0)
 
 
@@ -33,6 +46,9 @@ class FunctionDrawer:
             after, never_expires=pick((False, True)), has_default_needs=pick((False, bool(after)))
         )
         insert = op.Insert("/a", "", is_new_id=True, kind=pick((PLAIN_TASK, JOB)), options=options)
+        insert = insert._replace(
+            options_from=pick((FROM_RECORD, FROM_RECORD, FROM_STUB, FROM_CODE))
+        )
         record = op.DocInsert(FUNCTIONS_SUFFIX, "a", "", "a", value=pick(_RECORDS))
         modify = op.Modify(op.MODIFY, (), HOLDER)
         cancel = op.Change(id_, 0, options=op.ChangeOptions(cancel="why"))
@@ -93,7 +109,7 @@ class FunctionChecker:
                 and not task.is_held()
                 and (task.is_cancelled() or task.is_dead_lettered())
             )
-        elif keep_ms := fields.keep_ms or function.keep_ms:
+        elif keep_ms := fields.keep_ms or (0 if fields.not_kept else function.keep_ms):
             is_right = task is not None and task.has_ended() and task.at == machine.now_ms + keep_ms
         else:
             has_key = machine.task_keys.latest(fields.key_queue, fields.key) is task
@@ -107,6 +123,10 @@ class FunctionChecker:
         function = self._functions.get(insert.queue, _UNDECLARED)
         own, options = OptionalFields(*insert.optional), op.InsertOptions(*insert.options)
         found = OptionalFields(*row.optional)
+        if insert.options_from in (FROM_CODE, function.source):
+            is_declined = own.not_kept or (bool(function.keep_ms) and not own.keep_ms)
+            require(found.not_kept == is_declined, "a job would be kept against its code", row)
+            function = function._replace(keep_ms=0, expires_ms=0)
         expires_ms = own.expires_ms or (0 if options.never_expires else function.expires_ms)
         kind = insert.kind or function.kind
         has_journal = self._machine.logs_of(row.id).journal.end > 0

@@ -404,6 +404,7 @@ def _insert_in_transaction(connection: Any, insert: Insert) -> Any:
         key=insert.key,
         kind=insert.kind,
         job_header=insert.job_header,
+        options_from=insert.options_from,
     )
 
 
@@ -437,7 +438,7 @@ def prepare(
     ref.dependencies = dependencies
     if job.is_replacement:
         _check_replacement(options)
-    # The node knows the function's options only once a worker has declared it.
+    # The function's record may be missing, or be that of another release.
     keep_ms, expires_ms = kept_for_ms(function), options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
         function.queue,
@@ -456,6 +457,7 @@ def prepare(
         kind="workflow" if spec.is_workflow else "job",
         expires=None if expires_ms is None else expires_ms / 1_000,
         keep=None if keep_ms is None else keep_ms / 1_000,
+        options_from="stub" if spec.config.is_external else "code",
     )
     return job, spec.final_insert(insert)
 

@@ -69,24 +69,10 @@ def worker_of(
     _check_options(set(options))
     client = client or apps[0].client
     all_functions = _functions_of(apps)
-    runnable = runnable_functions(apps)
-    _check_pools(apps, pools)
-    if only is not None:
-        selected = _selected_queues(apps, only, pools)
-        runnable = [(app, function) for app, function in runnable if function.queue in selected]
-        apps = [app for app in apps if not selected.isdisjoint(app.functions)]
-    served = {function.queue: function for _, function in runnable}
-    served |= {
-        queue: each
-        for queue, each in _functions_of(apps).items()
-        if spec_of(each).config.is_external
-    }
+    runnable, served = _select(apps, only, pools)
     schedules = ScheduleRunner(all_functions)
-    runnable = [
-        (app, function) for app, function in runnable if spec_of(function).config.pool in pools
-    ]
     queues = [function.queue for _, function in runnable]
-    schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps)
+    schedule_queues = dict.fromkeys(schedules_queue(it.app.path) for it in served.values())
     if len(queues) + len(schedule_queues) > MAX_CLAIM_QUEUES:
         raise InvalidRequest(
             f"a worker can serve {MAX_CLAIM_QUEUES:,} queues, and needs one for each job and workflow:"
@@ -107,6 +93,27 @@ def worker_of(
             handler = job_handler(function, app_state(app).middlewares)
             handle_jobs(worker, function, handler, spec_of(function).config.backoff_s)
     return worker
+
+
+def _select(
+    apps: Sequence[WorkerApp], only: Collection[str] | None, pools: Collection[str]
+) -> tuple[list[tuple[WorkerApp, JobFunction[..., Any]]], dict[str, JobFunction[..., Any]]]:
+    """Return the functions that a worker runs, each with its app, and by queue those whose records it stores."""
+    _check_pools(apps, pools)
+    selected = _functions_of(apps).keys() if only is None else _selected_queues(apps, only, pools)
+    served = {
+        queue: function
+        for app in apps
+        if not selected.isdisjoint(app.functions)
+        for queue, function in app.functions.items()
+        if queue in selected or spec_of(function).config.is_external
+    }
+    runnable = [
+        (app, function)
+        for app, function in runnable_functions(apps)
+        if function.queue in selected and spec_of(function).config.pool in pools
+    ]
+    return runnable, served
 
 
 def _check_options(names: set[str]) -> None:

@@ -291,6 +291,8 @@ class Insert:
     tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
 
     ``kind`` says whether the task is a job or a workflow, and ``job_header`` has raftq's own fields; ``enqueue`` sets both.
+    A job without ``keep`` or ``expires`` gets those that workers have declared for its function, unless ``options_from``
+    is ``"code"``, or is ``"stub"`` and they have only a stub too.
     The workflow ``parent`` gets the task's outcome in its inbox. The same modification must append to its journal.
     """
 
@@ -314,6 +316,7 @@ class Insert:
     kind: documents.TaskKind = "task"
     parent: str = ""
     job_header: Mapping[str, Any] | None = None
+    options_from: documents.OptionsFrom = "record"
 
     @property
     def delay_ms(self) -> int | None:

@@ -42,6 +42,8 @@ KeyRule = Literal["replace_failed", "keep", "replace", "fail", "replace_failed_o
 AfterNeeds = Literal["end", "success", "result"]
 TaskKind = Literal["task", "job", "workflow"]
 KINDS: Final[tuple[TaskKind, ...]] = get_args(TaskKind)
+OptionsFrom = Literal["record", "stub", "code"]
+OPTIONS_FROM: Final[tuple[OptionsFrom, ...]] = get_args(OptionsFrom)
 ReasonCode = Literal[
     "", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
     "leases_expired", "incompatible", "undo_failed", "step_failed",
@@ -208,6 +210,8 @@ class Insert(Document):
 
     ``kind`` says whether the task is a job or a workflow. In the queue of a function that a worker has declared, an
     insert without ``kind``, ``keep_ms`` or ``expires_ms`` gets the function's. With ``expires_ms`` 0, it never expires.
+    A client that has the function sets ``options_from`` to ``code``: a missing ``keep_ms`` or ``expires_ms`` then means
+    none. With ``stub``, that holds unless a worker has declared an implementation.
     When a task with a ``parent`` ends, its outcome is added to that workflow's inbox. The same request must append to
     the parent's journal.
     """
@@ -232,6 +236,7 @@ class Insert(Document):
     kind: TaskKind = "task"
     parent: Id | UnsetType = UNSET
     job_header: Raw | UnsetType = UNSET
+    options_from: OptionsFrom = "record"
 
 
 class Change(Document):

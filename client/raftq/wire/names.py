@@ -29,6 +29,7 @@ SCHEDULES_SUFFIX: Final = "/schedules"
 # The ``reason_code`` of a signal whose sender is a token.
 FROM_TOKEN: Final = "token"  # noqa: S105 - no secret
 FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records
+SQS_NAMESPACE: Final = "/sqs"  # has the definitions of SQS queues
 SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 
 # The job history does not record a task that has this header with the value "off".
@@ -104,6 +105,11 @@ def queues_of(queue: str) -> list[str]:
 def is_sqs_queue(name: str) -> bool:
     """Return whether a name has the form ``/sqs/NAME``. Only such queues obey the setting ``retention_ms``."""
     return name.startswith(SQS_PREFIX) and "/" not in name[len(SQS_PREFIX) :]
+
+
+def is_trusted_namespace(namespace: str) -> bool:
+    """Return whether nodes or workers act on the docs of a namespace. Inserting one then needs ``change`` too."""
+    return "/raftq-" in namespace or namespace == SQS_NAMESPACE
 
 
 def prefix_of(name: str) -> str:

@@ -211,7 +211,7 @@ class WorkflowHandle(Job[R_co]):
                 priority=insert.priority,
                 group=insert.group,
                 keep_ms=UNSET if insert.keep is None else duration_ms(insert.keep),
-                expires_ms=UNSET if insert.expires is None else duration_ms(insert.expires),
+                expires_ms=duration_ms(insert.expires or 0),  # without it, the record would decide
             )
 
     async def _cancel(self, client: AsyncClient) -> bool:

@@ -32,6 +32,11 @@ PLAIN_TASK: Final = 0
 JOB: Final = 1
 WORKFLOW: Final = 2
 Kind: TypeAlias = Annotated[int, Bounds(PLAIN_TASK, WORKFLOW)]
+# Who decides a job's ``keep_ms`` and ``expires_ms``; the positions of the names in ``raftq.wire.documents.OPTIONS_FROM``.
+FROM_RECORD: Final = 0
+FROM_STUB: Final = 1
+FROM_CODE: Final = 2
+OptionsFrom: TypeAlias = Annotated[int, Bounds(FROM_RECORD, FROM_CODE)]
 Order: TypeAlias = Annotated[str, ("random", "fifo", "priority", "strict")]
 LogName: TypeAlias = Annotated[str, ("journal", "inbox", "stream")]  # see ``log_records``
 StreamMark: TypeAlias = Annotated[str, ("", "retry", "discard", "keep")]
@@ -88,6 +93,7 @@ class OptionalFields(NamedTuple):
     resumed_by: Moment = 0  # of a failed child workflow; see ``endings.resumer_of``
     batch: Count = 0  # the number of the batch in which it was claimed; see ``handlers/batches``
     max_batch: Count = 0  # the size of the largest batch that it may join; 0 means any
+    not_kept: bool = False  # whether it has declined the ``keep_ms`` of its function's record
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -109,7 +115,7 @@ _NEEDS: Final = OptionalFields._fields.index("needs")
 _BATCH: Final = OptionalFields._fields.index("batch")
 _JOB_HEADER: Final = OptionalFields._fields.index("job_header")
 _RESULT: Final = OptionalFields._fields.index("result")
-_INSERTED: Final = ("expires_ms", "keep_ms", "headers", "key", "after_needs", "job_header")
+_INSERTED: Final = ("expires_ms", "keep_ms", "headers", "key", "after_needs", "job_header", "not_kept")  # fmt: skip
 _SET_BY_MACHINE: Final = [_POSITIONS[name] for name in _POSITIONS if name not in _INSERTED]
 SIDE_VALUES: Final = ("job_header", "result")
 """The optional fields that are treated like a task's value: they may be on disk, so only their length is known."""

@@ -9,6 +9,7 @@ with what its operation does to the state.
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftq.wire.names import is_trusted_namespace
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.permissions import (
@@ -22,7 +23,7 @@ from raftq_cluster.core.permissions import (
     Grants,
     allows,
 )
-from raftq_cluster.service.worker_data import is_worker_namespace, protected_queues
+from raftq_cluster.service.worker_data import protected_queues
 
 Need: TypeAlias = tuple[int, str, bool]
 """A permission, the name on which it is needed, and whether that is a namespace. ``ADMIN`` is needed on a pattern."""
@@ -68,7 +69,7 @@ def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
         for part in parts:
             yield permission, part.namespace, True
     for doc in docs.inserts:
-        if is_worker_namespace(doc.namespace):
+        if is_trusted_namespace(doc.namespace):
             yield CHANGE, doc.namespace, True
 
 

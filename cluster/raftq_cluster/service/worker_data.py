@@ -4,8 +4,8 @@ Workers and clients believe these things, so a client that may only enqueue must
 
 - The tasks in some queues: finished jobs with their results, and schedules. The state machine
   knows these queues (``core.tables.task_state``), because a move can fill them too.
-- The docs in a namespace such as ``APP/raftq-functions``, in which a later component begins with ``raftq-``: the
-  records of functions, and the bindings, results and schedules of adapters.
+- The docs in a namespace such as ``APP/raftq-functions``, in which a component begins with ``raftq-``: the records of
+  functions, and the bindings, results and schedules of adapters. Also the definitions of SQS queues.
 - The result of a job, and some fields in its header, such as its progress.
 
 ``tests/unit/service/test_forged_inserts.py`` takes these names from the client, and fails if it gets a new one.
@@ -40,11 +40,6 @@ def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
             options = op.ChangeOptions(*change.options)
             if op.kept_result(change.queue, options) or _has_fields(options.job_header):
                 yield change.queue
-
-
-def is_worker_namespace(namespace: str) -> bool:
-    """Return whether only workers may insert docs into a namespace."""
-    return "/raftq-" in namespace.lstrip("/")
 
 
 def _has_fields(header: Value | None) -> bool:

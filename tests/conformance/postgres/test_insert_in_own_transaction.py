@@ -418,16 +418,21 @@ async def test_enqueue_in_transaction_keeps_expiry(person, database, backend, mo
     assert row.optional[0] == 3_600_000
 
 
-async def test_sql_insert_gets_expiry_of_function_unless_it_gives_zero(person, database, backend):
+async def test_sql_insert_gets_expiry_of_function_unless_it_declines(person, database, backend):
     record = op.DocInsert("/shop/raftq-functions", "ship", "", "r", value=b'{"expires_ms":60000}')
     await submitted(
         backend.submit, [op.Modify(op.MODIFY, (), "", more=op.More(op.DocParts([record])))]
     )
     for id_, expires in (("default", None), ("never", 0)):
         insert(person, "/shop/ship", id=id_, expires=expires, schema=database.schema)
+    insert(person, "/shop/ship", id="code", options_from="code", schema=database.schema)
     person.commit()
     rows = (await backend.read(queries.Tasks("/shop/ship", "", (), 5, omit_values=True))).value
-    assert {row.id: row.optional[:1] for row in rows} == {"default": (60_000,), "never": ()}
+    assert {row.id: row.optional[:1] for row in rows} == {
+        "default": (60_000,),
+        "never": (),
+        "code": (),
+    }
 
 
 @pytest.mark.filterwarnings("ignore:coroutine 'AsyncCursor.execute' was never awaited")

@@ -30,6 +30,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Refused
 from raftq_cluster.core.permissions import CHANGE
 from raftq_cluster.core.rules import NEWEST
+from raftq_cluster.dialects.sqs import catalog
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.limits import Limits
@@ -53,6 +54,9 @@ WORKER_QUEUES: Final = {
 }
 WORKER_NAMESPACES: Final = {
     "this code of a function is deployed": "/shop" + FUNCTIONS_SUFFIX,
+    "the queue /NAME has these options": FUNCTIONS_SUFFIX,
+    "an SQS queue has this redrive policy": catalog.NAMESPACE,
+    "Celery routes messages to this queue in the app /": Location(None, "").bindings,
     "Celery routes messages to this queue": CELERY.bindings,
     "Celery routes messages to this consumer": CELERY.transient_bindings,
     "a Celery task has this result": f"{CELERY.results}/gc=0",
@@ -119,7 +123,7 @@ async def test_insert_alone_cannot_forge_what_workers_write(
     for enqueuer in (with_grants(service, "insert,read,signal:*"), by_policy):
         with pytest.raises(Refusal, match="needs the permission change"):
             await ask(enqueuer, forgery)
-    await ask(with_grants(service, "insert,change:/shop/*"), forgery)
+    await ask(with_grants(service, "insert,change:*"), forgery)
 
 
 @pytest.mark.parametrize("task", FORGED_TASKS.values(), ids=FORGED_TASKS)

@@ -9,6 +9,9 @@ A version is identified by a digest of what the code declares about the function
 worker checks the record once a minute. A worker with older code probes for the current code by incrementing a counter,
 and a worker with the current code resets it. After ``MAX_MISSED_PROBES`` missed probes, the older code becomes current.
 
+A stub (``external=True``) competes only with other stubs: an implementation replaces its record at once, and it never
+replaces an implementation's. Fields of the record that a later version of raftq has written are kept.
+
 The record also has the values that code has last stored in the queue's settings. If the queue has another value, an
 operator has set it, and it lasts until the code's value changes. A record and a setting cannot be written atomically. So
 a changed value leaves the record before it is written, and enters it afterwards: after a crash, it is written again.
@@ -80,6 +83,10 @@ class DeploySync:
             await self._write(client)
         except Overloaded as error:
             _log.warning("schedules and limits will be stored later: %s", error)
+        else:
+            for queue, function in self._functions.items():
+                if queue not in self._current_queues:
+                    _warn_about_ignored_stub(function)
         finally:
             WAITS_FOR_CAPACITY.reset(token)
 
@@ -173,6 +180,8 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     history_ms: int | None = None
     """The retention of the job history: None for the default, 0 for off. The queue's setting overrides it."""
     pool: str = DEFAULT_POOL
+    external: bool = False
+    """Whether a stub has written the record."""
     versions: CodeVersions | None = None
     stored: dict[str, Any] = {}
     """The values that code has last stored in the queue's settings."""
@@ -190,6 +199,7 @@ def record_of(function: JobDefinition) -> FunctionRecord:
         expires_ms=config.expires_ms,
         history_ms=config.history_ms,
         pool=config.pool,
+        external=config.is_external,
     )
 
 
@@ -200,7 +210,7 @@ def digest_of(function: JobDefinition) -> str:
         schedule_in_code(function),
         record_of(function),
     )
-    if not limits and schedule is None and record == FunctionRecord():
+    if not limits and schedule is None and record == FunctionRecord(external=record.external):
         return _EMPTY_DIGEST
     text = msgspec.json.encode((limits, schedule, record), order="sorted")
     return blake2b(text, digest_size=_DIGEST_BYTES).hexdigest()
@@ -233,8 +243,11 @@ async def _plan_updates(
     current_functions, inserts, changes = {}, [], []
     for id_, function in by_id.items():
         digest, doc = digest_of(function), docs.get(id_)
-        record = _decode_doc(doc)
-        versions = (record.versions or _NO_VERSIONS).after_check(digest, now_ms)
+        record, is_stub = _decode_doc(doc), spec_of(function).config.is_external
+        if is_stub and doc is not None and not record.external:
+            continue
+        rivals = record.versions if record.external == is_stub else None
+        versions = (rivals or _NO_VERSIONS).after_check(digest, now_ms)
         stored = record.stored | written[function]
         if versions.current == digest:
             in_code = _settings_in_code(function)
@@ -245,8 +258,16 @@ async def _plan_updates(
         if doc is None:
             inserts.append(DocInsert(namespace, key=function.name, value=value, id=id_))
         elif record != _decode_doc(doc):
-            changes.append(doc.change(value=value))
+            unknown = _unknown_fields(doc.value, FunctionRecord)
+            if isinstance(doc.value, dict):
+                value["versions"] |= _unknown_fields(doc.value.get("versions"), CodeVersions)
+            changes.append(doc.change(value=value | unknown))
     return current_functions, Modification(doc_inserts=inserts, doc_changes=changes)
+
+
+def _unknown_fields(value: object, struct: type[msgspec.Struct]) -> dict[str, Any]:
+    fields = value.items() if isinstance(value, dict) else ()
+    return {name: field for name, field in fields if name not in struct.__struct_fields__}
 
 
 def _record_id(name: str) -> str:
@@ -320,6 +341,18 @@ async def _write_limits(client: AsyncClient, queue: str, limits: dict[str, Any])
         await client.configure(queue, **limits)
     except PermissionDenied as error:
         raise PermissionDenied(_permission_hint(queue, limits), code=error.code) from error
+
+
+def _warn_about_ignored_stub(function: JobDefinition) -> None:
+    config = spec_of(function).config
+    if config.is_external and (config.schedule or config.limits()):
+        _log.warning(
+            "%s: the schedule and limits of this stub are not stored, because other code declares the function."
+            " If that code is gone, delete its record: raftq doc rm %s %s",
+            function.queue,
+            function.queue.rpartition("/")[0] + FUNCTIONS_SUFFIX,
+            _record_id(function.name),
+        )
 
 
 def _warn_about_overrides(queue: str, stored: dict[str, Any], current: dict[str, Any]) -> None:

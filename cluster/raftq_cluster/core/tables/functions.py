@@ -3,6 +3,9 @@
 The record of the queue ``APP/NAME`` is the only doc with the key ``NAME`` in the namespace ``APP/raftq-functions``.
 ``raftq.jobs.scheduling.deploy_sync`` writes it. Any client with access to the namespace can, so no value is an error:
 what is missing or invalid has its default.
+
+A record is for producers that lack the function. It can outlive its release, so it yields to code that enqueues a job
+itself: an implementation overrides any record, and a stub that of a stub.
 """
 
 import json
@@ -12,8 +15,11 @@ from typing import Any, Final, NamedTuple
 
 from raftq.wire.names import FUNCTIONS_SUFFIX, POOL_PATTERN, role_of, work_queue_of
 from raftq_cluster.core.field_types import (
+    FROM_CODE,
+    FROM_STUB,
     JOB,
     WORKFLOW,
+    OptionalFields,
     OptionalTuple,
     expires_ms_of,
     keep_ms_of,
@@ -40,18 +46,20 @@ class Function(NamedTuple):
     expires_ms: int  # 0 if jobs never expire
     history_ms: int  # 0 if the history is off; the queue's setting overrides it
     pool: str = ""  # the workers that run it, unless they are those of the default pool; only queries read it
+    source: int = FROM_CODE  # or ``FROM_STUB``
 
 
 def with_defaults(
-    function: Function | None, kind: int, optional: OptionalTuple, options: Sequence[Any]
+    function: Function | None, kind: int, optional: OptionalTuple, options: Sequence[Any], by: int
 ) -> tuple[int, OptionalTuple]:
-    """Return the kind and the optional fields of an insert into the queue of ``function``. Its own values win."""
+    """Return the kind and the optional fields of an insert into the queue of ``function``. ``by`` is its ``options_from``."""
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:
-        kind = kind or function.kind
+        kind, applies = kind or function.kind, by < function.source
         if function.keep_ms and not keep_ms_of(optional):
-            optional = with_fields(optional, keep_ms=function.keep_ms)
-        if function.expires_ms and not (asked.never_expires or expires_ms_of(optional)):
+            keep_ms = function.keep_ms if applies else 0
+            optional = with_fields(optional, keep_ms=keep_ms, not_kept=not applies)
+        if applies and function.expires_ms and not (asked.never_expires or expires_ms_of(optional)):
             optional = with_fields(optional, expires_ms=function.expires_ms)
     if kind and asked.has_default_needs:
         optional = with_fields(optional, after_needs="success")
@@ -63,7 +71,9 @@ def kept_for_ms(functions: dict[str, Function], queue: str, optional: Sequence[A
     if own_ms := keep_ms_of(optional):
         return own_ms
     function = functions.get(queue) or functions.get(work_queue_of(queue))
-    return 0 if function is None else function.keep_ms
+    if function is None or not function.keep_ms or OptionalFields(*optional).not_kept:
+        return 0
+    return function.keep_ms
 
 
 def declared_queue(namespace: str, key: str) -> str:
@@ -84,6 +94,7 @@ def function_of(value: bytes) -> Function:
         _duration_ms(fields.get("expires_ms"), 0, _MAX_DURATION_MS),
         _duration_ms(fields.get("history_ms"), _DEFAULT_HISTORY_MS, _MAX_HISTORY_MS),
         pool if isinstance(pool, str) and re.fullmatch(POOL_PATTERN, pool) else "",
+        FROM_STUB if fields.get("external") is True else FROM_CODE,
     )
 
 

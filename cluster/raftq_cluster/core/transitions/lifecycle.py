@@ -36,9 +36,10 @@ def insert(state: State, insert: Insert, claimant: str) -> Task:  # noqa: C901, 
     ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
     ``make_task`` and ``State.place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
     """
-    name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind, options = insert  # fmt: skip
+    name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind, options_from, options = insert  # fmt: skip
     if options or name in state.docs.functions:
-        kind, optional = with_defaults(state.docs.functions.get(name), kind, optional, options)
+        function = state.docs.functions.get(name)
+        kind, optional = with_defaults(function, kind, optional, options, options_from)
     now_ms = state.now_ms
     queue = state.queues.get(name)
     if queue is None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from raftq.wire import documents as wire
+from raftq.wire.names import SQS_NAMESPACE
 from raftq_cluster.core.outcomes import DocRow, Modified, Refused
 from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Docs
@@ -30,7 +31,7 @@ from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 
-NAMESPACE: Final = "/sqs"
+NAMESPACE: Final = SQS_NAMESPACE
 MAX_CONFLICTS: Final = 20  # attempts of one change while other clients change the same thing
 PAGE_DOCS: Final = 200
 

@@ -376,6 +376,7 @@ def _insert_of(
         document.group,
         _optional_fields_of(document, len(value or b""), limits),
         wire.KINDS.index(document.kind),
+        wire.OPTIONS_FROM.index(document.options_from),
         _insert_options_of(document) if has_options else (),
     )
     return _new(op.Insert, fields)

@@ -585,6 +585,7 @@ BEGIN
             OR octet_length(task->>'headers') > 262144 THEN 'headers has up to 64 strings, and 256 KiB'
         WHEN octet_length(task->>'key') > 256 THEN 'a key has up to 256 bytes'
         WHEN task->>'kind' NOT IN ('job', 'workflow') THEN 'kind is task, job or workflow'
+        WHEN task->>'options_from' NOT IN ('stub', 'code') THEN 'options_from is record, stub or code'
         WHEN (task->'attempt')::integer < 0 THEN 'attempt is 0 or more'
     END;
     -- Lone surrogates: the type json accepts them, but clients cannot read them. jsonb detects them, but rejects \u0000.
@@ -683,14 +684,14 @@ CREATE FUNCTION raftq.insert(
     queue text, value json, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
     expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL, task_key text DEFAULT '',
-    kind text DEFAULT 'task', job_header json DEFAULT NULL
+    kind text DEFAULT 'task', job_header json DEFAULT NULL, options_from text DEFAULT 'record'
 ) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN raftq.add_to_inbox(
         jsonb_build_object(
             'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
             'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, ''),
-            'kind', nullif(kind, 'task')),
+            'kind', nullif(kind, 'task'), 'options_from', nullif(options_from, 'record')),
         delay_ms, convert_to(value::text, 'UTF8'), value::text, job_header, wake);
 END $$;
 
@@ -699,14 +700,14 @@ CREATE FUNCTION raftq.insert_bytes(
     queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
     expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL, task_key text DEFAULT '',
-    kind text DEFAULT 'task', job_header json DEFAULT NULL
+    kind text DEFAULT 'task', job_header json DEFAULT NULL, options_from text DEFAULT 'record'
 ) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN raftq.add_to_inbox(
         jsonb_build_object(
             'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
             'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, ''),
-            'kind', nullif(kind, 'task')),
+            'kind', nullif(kind, 'task'), 'options_from', nullif(options_from, 'record')),
         delay_ms, value, NULL, job_header, wake);
 END $$;
 
