@@ -20,6 +20,7 @@ from random import Random
 from sys import maxsize
 from typing import Any, Final, NamedTuple
 
+from raftq.wire.jobs import is_under
 from raftq.wire.names import MAX_SNOOZE_MS, SUSPECT_EXPIRED_LEASES, role_of, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW, OptionalFields
@@ -62,8 +63,10 @@ def _state_of(task: Task) -> tuple[Any, ...]:
     return task, task.version, task.at, task.pos >= 0, expires_ms
 
 
-def _named(pattern: str, queues: set[str]) -> set[str]:
-    return {it for it in queues if matches(pattern, it)} if pattern.endswith("*") else {pattern}
+def _named(operation: op.PauseGroup | op.ConfigureGroup, queues: set[str]) -> set[str]:
+    if not operation.is_path:
+        return {operation.queue}
+    return {it for it in queues if is_under(it, operation.queue)}
 
 
 def plan_of(machine: Machine, queue: str, group: str) -> Plan:
@@ -126,7 +129,7 @@ class SchedulingModel:
         """Check that exactly those limits have changed that an operation names."""
         if operation and operation[0] == op.CONFIGURE_GROUP and not isinstance(outcome, Refused):
             change = op.ConfigureGroup(*operation)
-            for queue in _named(change.queue, {it.queue for it in self._plans}):
+            for queue in _named(change, {it.queue for it in self._plans}):
                 empty = Plan(queue, change.group)
                 old = next((it for it in self._plans if it[:2] == empty[:2]), empty)
                 new = old._replace(**{name: getattr(change, name) for name in change.fields})
@@ -165,13 +168,18 @@ class SchedulingModel:
                 known = {
                     it for it in (*used, *self._machine.docs.functions) if role_of(it) == "work"
                 }
-                for queue in _named(pause.queue, known):
+                is_app = "/a" not in self._machine.queues and any(
+                    is_under(it, "/a") for it in self._machine.docs.functions
+                )
+                if not (pause.queue.endswith("*") or (pause.queue == "/a" and is_app)):
+                    known.add(pause.queue)
+                for queue in _named(pause, known):
                     pauses[queue, pause.group, False] = pause.ms and now_ms + pause.ms
             else:
                 self._pauses = {
                     it: pauses[it]
                     for it in pauses
-                    if it[1] != pause.group or not matches(pause.queue, it[0])
+                    if it[1] != pause.group or it[0] not in _named(pause, {it[0]})
                 }
         elif operation[0] == op.CHANGE_SETTINGS:
             fields, settings = operation[2], op.Configure(*operation[3])
@@ -482,9 +490,11 @@ class TenantDrawer:
         fields = pick((op.PLAN_LIMITS, op.PLAN_LIMITS, ("max_running",), ("rate",)))
         limits = pick((None, None, 1, 1, 2, 3)), pick((None, None, None, "9/s", "2/s", "1/h"))
         queue = self._queue("/a/*")
-        if queue.endswith("*"):  # a pattern only removes limits
+        if is_path := queue.endswith("*"):  # a path only removes limits
             limits = None, None
-        return op.ConfigureGroup(op.CONFIGURE_GROUP, header, queue, pick(_GROUPS), fields, *limits)
+        return op.ConfigureGroup(
+            op.CONFIGURE_GROUP, header, queue, pick(_GROUPS), fields, *limits, is_path=is_path
+        )
 
     def _pause(self) -> op.PauseGroup | op.ChangeSettings:
         pick = self._pick
@@ -494,8 +504,9 @@ class TenantDrawer:
         header = pick(((), op.RequestHeader(f"pause {self._machine.index}")))
         is_paused, ms = self._random.random() < 0.5, pick((0, 200, 200))
         queue = self._queue("/a/*")
+        is_path = queue.endswith("*") or (self._has_functions and pick((False, True)))
         return op.PauseGroup(
-            op.PAUSE_GROUP, header, queue, pick(_GROUPS), is_paused, ms, "why", "ada"
+            op.PAUSE_GROUP, header, queue, pick(_GROUPS), is_paused, ms, "why", "ada", is_path
         )
 
     def _insert(self) -> op.Modify:

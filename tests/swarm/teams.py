@@ -227,7 +227,12 @@ DRAWERS: Final[dict[type, Callable[[TeamDrawer], list[Any]]]] = {
     ],
     op.PauseGroup: lambda it: [
         op.PauseGroup(
-            op.PAUSE_GROUP, it._header(), it._pick(FUNCTIONS), "g", it._pick((True, False))
+            op.PAUSE_GROUP,
+            it._header(),
+            it._pick((*FUNCTIONS, "/a")),
+            "g",
+            it._pick((True, False)),
+            is_path=it._pick((True, False)),
         )
     ],
     op.Forget: lambda _: [op.Forget(op.FORGET, (), ("team-a", "team-b", "k0"))],

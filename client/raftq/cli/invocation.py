@@ -10,8 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -304,31 +303,6 @@ def claimant_option(function: Function) -> Function:
         metavar="NAME",
         help="Name under which tasks are claimed.  [RAFTQ_CLAIMANT; USER@HOST]",
     )(function)
-
-
-def error_filter_options(function: Function) -> Function:
-    """Add ``--err`` and ``--error``, which filter tasks by error. The function gets an ``ErrorFilter``, ``errors``."""
-
-    @wraps(function)
-    def command(*args: Any, err: str, error: str, **options: Any) -> Any:
-        from raftq.client.async_client import ErrorFilter
-
-        return function(*args, errors=ErrorFilter(err, error), **options)
-
-    err_option = click.option(
-        "--err",
-        default="",
-        metavar="TEXT",
-        help="With a queue: only tasks whose error contains this text.",
-    )
-    error_option = click.option(
-        "--error",
-        default="",
-        metavar="ERROR",
-        help="With a queue: only tasks with this error, as raftq failures shows it.",
-    )
-    decorated: Any = err_option(error_option(command))
-    return cast("Function", decorated)
 
 
 def release_option(function: Function) -> Function:

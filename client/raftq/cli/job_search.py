@@ -1,6 +1,6 @@
-"""Turn the paths and filters of a command line into the node's filter for jobs."""
+"""The options that filter jobs, and searches for jobs and functions. The node decides what a path selects."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -17,26 +17,37 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 MAX_QUEUES: Final = 100_000  # the most that a node lists
 ACTIVE_STATES: Final = ("blocked", "scheduled", "retrying", "waiting", "running", "suspended")
 FINAL_STATES: Final = ("failed", "finished", "cancelled")
+# The help of each field of ``wire.TaskFilter``.
+_FILTERS: Final = {
+    "group": "Only those of this group, such as a tenant.",
+    "err": "Only those whose last error contains this text.",
+    "error": "Only those with this error, as raftq failures shows it.",
+    "origin": "Only those that were dead-lettered from this queue.",
+}
 
 
-def filter_options(states: Iterable[str]) -> Callable[[Command], Command]:
-    """Add ``--state`` with these choices, and ``--group``. Their default is None."""
-    state = click.option(
-        "--state", type=click.Choice(list(states)), help="Only those in this state."
-    )
-    return lambda function: state(group_option(function))
+def filter_options(states: Sequence[str] = (), *names: str) -> Callable[[Command], Command]:
+    """Add ``--state`` if there are choices, and the named filters, by default all. Their default is None."""
+
+    def add_options(function: Command) -> Command:
+        for name in reversed(names or _FILTERS):
+            function = click.option(f"--{name}", callback=not_empty, help=_FILTERS[name])(function)
+        state = click.option("--state", type=click.Choice(states), help="Only those in this state.")
+        return state(function) if states else function
+
+    return add_options
 
 
-def group_option(function: Command) -> Command:
-    """Add ``--group``, whose default is None."""
-    help_text = "Only those of this group, such as a tenant."
-    return click.option("--group", callback=_not_empty, help=help_text)(function)
-
-
-def _not_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
-    if value == "":  # as from an unset variable; the command would act on all groups
+def not_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
+    """Refuse an empty value, as from an unset variable, with which a command would act on more than it should."""
+    if value == "":
         raise click.BadParameter("it is empty.")
     return value
+
+
+def given(filters: dict[str, Any]) -> dict[str, Any]:
+    """Return the filters that the command line has."""
+    return {name: value for name, value in filters.items() if value}
 
 
 def served_functions(client: "Client") -> set[str]:
@@ -62,23 +73,14 @@ def refuse_workflows(client: "Client", queue: str, reason: str) -> None:
             )
 
 
-def spelled_path(client: "Client", path: str) -> str:
-    """Add the slash with which app paths begin, and which users often omit, unless a queue has this spelling."""
-    name = path.rstrip("/")
-    if not name or name.startswith("/") or client.queues(exact=name, prefix=f"{name}/", limit=1):
-        return path
-    return f"/{name}"
-
-
 def functions_under(client: "Client", path: str) -> list[str]:
     """Return the queues of an app's functions that have jobs, or of one function. "" means all."""
-    from raftq.wire.jobs import is_under
+    return [it.name for it in client.job_counts(path, limit=MAX_QUEUES) if is_listed(it.name, path)]
 
-    path = spelled_path(client, path)
-    names = [it.name for it in client.job_counts(prefix=path.rstrip("/") or (), limit=MAX_QUEUES)]
-    if not path:
-        return list(filter(is_function, names))
-    return [name for name in names if is_under(name, path) and not name.endswith(SCHEDULES_SUFFIX)]
+
+def is_listed(queue: str, path: str) -> bool:
+    """Return whether lists of jobs show a queue. Only with a path, that can be a plain queue."""
+    return not queue.endswith(SCHEDULES_SUFFIX) if path else is_function(queue)
 
 
 def find_jobs(invocation: "Invocation", client: "Client", **selection: Any) -> Iterator["Task"]:

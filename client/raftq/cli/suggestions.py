@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Final
 
-from raftq.wire.names import FUNCTIONS_SUFFIX, work_queue_of
+from raftq.wire.names import work_queue_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -14,10 +14,11 @@ _MAX_QUEUES: Final = 100_000  # the most queues that one request can list
 
 
 def warn_if_unknown_path(invocation: "Invocation", client: "Client", path: str) -> None:
-    """Warn if no known queue begins with ``path``, and suggest a similar name of a queue or an app."""
-    wanted = path.rstrip("/")
-    names = _known_queues(client, wanted)
-    if not any(name.startswith((wanted, f"/{wanted}")) for name in names):  # users omit the slash
+    """Warn if ``path`` selects no known queue, and suggest a similar name of a queue or an app."""
+    from raftq.wire.jobs import is_under, path_name
+
+    names = _known_queues(client, path_name(path))
+    if not any(is_under(name, path) for name in names):
         invocation.say(_unknown_queue_message(path, names))
 
 
@@ -30,20 +31,6 @@ def warn_if_unknown_queue(invocation: "Invocation", client: "Client", name: str)
         invocation.say(f"there is no queue {name}, but some below it: raftq queues --prefix {name}")
     else:
         invocation.say(_unknown_queue_message(name, names))
-
-
-def known_pattern(client: "Client", path: str) -> str:
-    """Return ``path`` if it is a known queue, ``PATH/*`` if it is a known app, and otherwise ""."""
-    names = _known_queues(client, path)
-    if path in names:
-        return path
-    for below in (f"{path.rstrip('/')}/", f"/{path.strip('/')}/"):  # users omit the slash
-        # An idle app has only its function records.
-        if any(it.startswith(below) for it in names) or any(
-            it.name.endswith(FUNCTIONS_SUFFIX) for it in client.namespaces(prefix=below)
-        ):
-            return f"{below}*"
-    return ""
 
 
 def warn_if_unmatched(

@@ -6,7 +6,7 @@ reset the error and ``attempt``, and move each task to the queue ``to`` or, if t
 
 import math
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, Self, TypeVar, Unpack
+from typing import Any, Final, Literal, Self, TypeVar, Unpack
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -79,7 +79,7 @@ from raftq.wire.docs import (
     NamespacesRequest,
     SetClaim,
 )
-from raftq.wire.documents import DocDepend, DocLease, TasksRequest, TaskState
+from raftq.wire.documents import DocDepend, DocLease, Filters, TasksRequest, TaskState
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.events import (
     DurationsReply,
@@ -523,49 +523,44 @@ class AsyncClient:
         return (await self._calls.reply("groups", request, GroupsReply)).groups
 
     async def configure_group(
-        self, queue: str, group: str, *, idempotency_key: str = "", **limits: Unpack[PlanChanges]
+        self, path: str, group: str, *, idempotency_key: str = "", **limits: Unpack[PlanChanges]
     ) -> None:
         """Change the plan of a group in a queue: its own ``max_running`` (1 or more) and ``rate`` (such as ``"100/s"``).
 
         For this group, they replace the queue's ``max_running_per_group`` and ``rate_per_group``, also for waiting tasks.
         A limit that you leave out stays as it is, and ``None`` removes it. A call without limits removes the plan.
-        To remove limits in all functions of an app, give a ``queue`` such as ``"/shop/*"``. :meth:`groups` shows the plans.
+        :meth:`groups` shows the plans.
 
-        The queue need not exist yet. So an app's path, such as ``"/shop"``, is accepted, but limits none of its functions.
+        A limit is set in the one queue that ``path`` names, which need not exist yet; a known app is refused. A call that
+        only removes limits does so in all queues at or below ``path``.
         """
-        fields: dict[Any, Any] = {name: UNSET if it is None else it for name, it in limits.items()}
+        fields = _fields(limits)
         request = ConfigureGroupRequest(
-            queue=queue, group=group, claimant=self.claimant, only=list(fields), **fields
+            path=path, group=group, claimant=self.claimant, only=list(fields), **fields
         )
         await self._calls.change("configure_group", request, ConfigureReply, idempotency_key)
 
     async def pause_group(
         self,
-        queue: str,
+        path: str,
         group: str,
         *,
         duration: Duration = 0,
         reason: str = "",
         idempotency_key: str = "",
     ) -> None:
-        """Stop claims of a group's tasks in a queue, for ``duration``, or if that is 0, until :meth:`resume_group`.
+        """Stop claims of a group's tasks, for ``duration``, or if that is 0, until :meth:`resume_group`.
 
-        The group ``""`` is the tasks without one. ``reason``, of up to 200 characters, is shown with the tasks that wait.
-        A ``queue`` such as ``"/shop/*"`` stands for all functions that the app has now, also in :meth:`resume_group`.
-        ``"/shop"`` names a single queue, and pauses none of the functions.
+        ``path`` selects that queue, and those that exist below it now, such as the functions of an app. The group ``""``
+        is the tasks without one. ``reason``, of up to 200 characters, is shown with the tasks that wait.
         """
-        request = PauseGroupRequest(
-            queue=queue,
-            group=group,
-            duration_ms=duration_ms(duration),
-            reason=reason,
-            claimant=self.claimant,
-        )
+        request = PauseGroupRequest(path=path, group=group, claimant=self.claimant)
+        request.duration_ms, request.reason = duration_ms(duration), reason
         await self._calls.change("pause_group", request, ConfigureReply, idempotency_key)
 
-    async def resume_group(self, queue: str, group: str, *, idempotency_key: str = "") -> None:
-        """End the pause of a group, and its snooze. To end the snooze of a whole queue, call ``configure(queue, paused=None)``."""
-        request = ResumeGroupRequest(queue=queue, group=group, claimant=self.claimant)
+    async def resume_group(self, path: str, group: str, *, idempotency_key: str = "") -> None:
+        """End a group's pauses and snoozes at and below ``path``. To end the snooze of a whole queue, call ``configure(queue, paused=None)``."""
+        request = ResumeGroupRequest(path=path, group=group, claimant=self.claimant)
         await self._calls.change("resume_group", request, ConfigureReply, idempotency_key)
 
     # --- docs -----------------------------------------------------------------------------------
@@ -719,8 +714,9 @@ class AsyncClient:
 
     async def search_history(  # noqa: PLR0913 - the filters
         self,
-        queue: str = "",
+        path: str = "",
         *,
+        queue: str = "",
         state: history_wire.RecordState | None = None,
         group: str | None = None,
         since: Moment | None = None,
@@ -734,7 +730,8 @@ class AsyncClient:
         """Search the records of ended jobs and tasks, newest first. A record must match all filters that you give.
 
         Args:
-            queue: a queue, such as ``send_mail.queue``, or a prefix followed by ``*``. Default: all that you may read.
+            path: an app, a function or a queue, with all queues below it. Default: all that you may read.
+            queue: instead of ``path``, one queue, or a prefix followed by ``*``.
             state: ``"finished"``, ``"failed"`` or ``"cancelled"``.
             group: the group of the job.
             since: the earliest end: a datetime, or how long ago, such as ``"2d"``.
@@ -746,23 +743,24 @@ class AsyncClient:
             cursor: ``next`` of the previous page.
         """
         request = history_wire.SearchRequest(
-            queue=queue, id=id, key=key, text=text, state=state or "", group=_group_filter(group), cursor=cursor,
-            since=await moment_ms(since, self.time), until=await moment_ms(until, self.time),
+            path=path, queue=queue, id=id, key=key, text=text, state=state or "", group=_group_filter(group),
+            since=await moment_ms(since, self.time), until=await moment_ms(until, self.time), cursor=cursor,
         )  # fmt: skip
         return await search(self._calls, request, limit)
 
     async def history_stats(
-        self, queue: str = "", *, since: Moment | None = None, hours: int = 1
+        self, path: str = "", *, queue: str = "", since: Moment | None = None, hours: int = 1
     ) -> history_wire.StatsReply:
         """Return the throughput, failures and run times in the job history, in periods of ``hours`` hours."""
         since_ms = await moment_ms(since, self.time)
-        request = history_wire.StatsRequest(queue=queue, since=since_ms, hours=hours)
+        request = history_wire.StatsRequest(path=path, queue=queue, since=since_ms, hours=hours)
         return await self._calls.reply("history_stats", request, history_wire.StatsReply)
 
     async def delete_history(
         self,
-        queue: str = "",
+        path: str | None = None,
         *,
+        queue: str = "",
         group: str | None = None,
         key: str = "",
         text: str = "",
@@ -772,11 +770,12 @@ class AsyncClient:
         """Delete the records that :meth:`search_history` finds with these filters, on all nodes. Return their number.
 
         Raises:
-            InvalidRequest: you gave no filter.
-            PermissionDenied: you lack admin or read on ``queue``, or on all queues if you name none.
+            InvalidRequest: you gave no filter, an empty path, or only an app's path that is not written as ``"/shop/*"``.
+            PermissionDenied: ``path`` has no queue on which you have admin and read. Without a path, you need both on
+                ``queue``, or on all queues.
         """
         request = history_wire.DeleteRequest(
-            queue=queue, id=id, key=key, text=text, group=_group_filter(group)
+            queue=queue, id=id, key=key, text=text, **_fields({"path": path, "group": group})
         )
         return (
             await self._calls.change(
@@ -952,16 +951,11 @@ class AsyncClient:
         return (await self._calls.reply("durations", request, DurationsReply)).queues
 
     async def failures(
-        self,
-        prefix: str | Iterable[str] = (),
-        limit: int = 100,
-        *,
-        group: str | None = None,
-        retried: bool = False,
+        self, path: str = "", limit: int = 100, *, group: str | None = None, retried: bool = False
     ) -> list[Failure]:
-        """Count failed tasks by their error. With ``retried``, count the tasks that wait for a retry instead."""
+        """Count the failed tasks at and below ``path`` by their error; with ``retried``, those that wait for a retry."""
         request = FailuresRequest(
-            prefix=as_list(prefix), limit=limit, group=_group_filter(group), retried=retried
+            path=path, limit=limit, group=_group_filter(group), retried=retried
         )
         return (await self._calls.reply("failures", request, FailuresReply)).failures
 
@@ -1167,48 +1161,39 @@ class AsyncClient:
         *,
         queue: str = "",
         state: job_api.StateFilter = "",
-        group: str | None = None,
-        err: str = "",
-        error: str = "",
         text: str = "",
         limit: int = PAGE_TASKS,
         omit_values: bool = False,
         max_value_bytes: int = ANY_VALUE_BYTES,
+        **filters: Unpack[Filters],
     ) -> TaskPage:
         """Return up to ``limit`` jobs, and in ``next`` the cursor of the next page, or "" after the last one.
 
         ``path`` selects all queues at or below it, such as those of an app. ``queue`` selects one function, or only its
-        dead-letter or done queue. ``err`` selects the jobs whose last error contains this text, and ``error`` those with
-        exactly this error, as :meth:`failures` returns it. ``text`` selects those that have it in their arguments, as JSON,
-        or in their key, or as their id; it is case-insensitive for ASCII letters. A page can be empty without being the
-        last one.
+        dead-letter or done queue. ``text`` selects the jobs that have it in their arguments, as JSON, or in their key, or
+        as their id; it is case-insensitive for ASCII letters. A page can be empty without being the last one.
+
+        The ``filters`` are ``group``; ``err``, a part of the last error; ``error``, the exact error as :meth:`failures`
+        returns it; and ``origin``, the queue from which a task was dead-lettered.
         """
         request = job_api.JobsRequest(
             path=path,
             queue=queue,
             state=state,
-            group=_group_filter(group),
-            err=err,
-            error=error,
             text=text,
             cursor=cursor,
             limit=limit,
             omit_values=omit_values,
             max_value_bytes=max_value_bytes,
+            **_fields(filters),
         )
         return await self._calls.reply("jobs", request, TaskPage)
 
     async def job_counts(
-        self,
-        *,
-        prefix: str | Iterable[str] = (),
-        exact: str | Iterable[str] = (),
-        limit: int = 1_000,
+        self, path: str = "", *, exact: str | Iterable[str] = (), limit: int = 1_000
     ) -> list[job_api.JobCounts]:
-        """Return how many jobs of each function are in each state, by name. The arguments are as in :meth:`queues`."""
-        request = job_api.JobCountsRequest(
-            prefix=as_list(prefix), exact=as_list(exact), limit=limit
-        )
+        """Count jobs by function and state: at and below ``path``, and of the functions in ``exact``; by default, all."""
+        request = job_api.JobCountsRequest(path=path, exact=as_list(exact), limit=limit)
         return (await self._calls.reply("job_counts", request, job_api.JobCountsReply)).functions
 
     async def cancel(
@@ -1219,7 +1204,7 @@ class AsyncClient:
         key: str = "",
         path: str = "",
         state: job_api.StateFilter = "",
-        group: str | None = None,
+        **filters: Unpack[Filters],
     ) -> list[job_api.ActionResult]:
         """Cancel jobs, workflows or tasks, even while they run, and return what has happened to each.
 
@@ -1228,31 +1213,25 @@ class AsyncClient:
         task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
         """
         request = job_api.CancelRequest(
-            ids=as_list(id),
-            queue=queue,
-            key=key,
-            path=path,
-            state=state,
-            group=_group_filter(group),
+            ids=as_list(id), queue=queue, key=key, path=path, state=state, **_fields(filters)
         )
         return (await self._all_pages(request)).results
 
     async def requeue(
         self,
-        queue: str = "",
+        path: str = "",
         *,
         id: str | Iterable[str] = (),  # noqa: A002 - the field's name
-        group: str | None = None,
-        err: str = "",
-        error: str = "",
+        queue: str = "",
         to: str = "",
+        **filters: Unpack[Filters],
     ) -> int:
         """Run failed tasks again in the queues in which they failed, and return how many there were.
 
         The tasks are ready immediately, with no failures counted. This also works for a task that is waiting for a retry,
         and by id for a job that is scheduled, has finished or was cancelled. Claimed tasks stay where they are.
 
-        Pass up to 1,000 ids, or ``queue``, ``group``, ``err`` and ``error`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
+        Pass up to 1,000 ids, or ``path`` or ``queue`` with ``filters`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
         instead. Each task is requeued on its own. With a filter, the count lacks up to 1,000 requeued tasks for each
         response that was lost, as in a failover.
 
@@ -1262,10 +1241,10 @@ class AsyncClient:
             NotFound: no task has one of the ids; the others were requeued.
         """
         ids = as_list(id)
-        if bool(ids) == bool(queue):
-            raise InvalidRequest("name a dead-letter queue, or the ids of tasks")
+        if bool(ids) == bool(path or queue):
+            raise InvalidRequest("name a path or a dead-letter queue, or the ids of tasks")
         request = job_api.RequeueRequest(
-            ids=ids, queue=queue, group=_group_filter(group), err=err, error=error, to=to or UNSET
+            ids=ids, path=path, queue=queue, to=to or UNSET, **_fields(filters)
         )
         request.max_results = job_api.MAX_IDS if ids else 1
         total = await self._all_pages(request)
@@ -1274,12 +1253,10 @@ class AsyncClient:
         problems = [
             it for it in results if it.outcome in ("refused", "not_found") or (ids and it.detail)
         ]
-        if not problems or (queue and count):
+        if not problems or (count and not ids):
             return count
-        if queue and not group and total.needs_fork == total.counts.get("refused"):
-            raise InvalidRequest(
-                skipped_workflows(total.needs_fork, queue, ErrorFilter(err, error))
-            )
+        if not ids and total.needs_fork == total.counts.get("refused"):
+            raise InvalidRequest(skipped_workflows(total.needs_fork, request))
         others = f" ({count} of the {len(results)} tasks were requeued)" if count else ""
         error_class = NotFound if problems[0].outcome == "not_found" else InvalidRequest
         raise error_class(problems[0].detail + others)
@@ -1299,16 +1276,9 @@ class AsyncClient:
             request.cursor = reply.next
 
     async def delete_tasks(
-        self,
-        queue: str = "",
-        *,
-        path: str = "",
-        group: str | None = None,
-        err: str = "",
-        error: str = "",
-        force: bool = False,
+        self, queue: str = "", *, path: str = "", force: bool = False, **filters: Unpack[Filters]
     ) -> int:
-        """Delete the unclaimed tasks of a queue, and return how many there were. The filter is as for :meth:`jobs`.
+        """Delete the unclaimed tasks of a queue, and return how many there were. The ``filters`` are as for :meth:`jobs`.
 
         With a ``group``, ``path`` can replace ``queue``: all queues of a function, or of an app with its schedules.
 
@@ -1316,13 +1286,7 @@ class AsyncClient:
         tasks are deleted in batches. The count lacks up to 10,000 for each response that was lost, as in a failover.
         """
         request = job_api.DeleteTasksRequest(
-            queue=queue,
-            path=path,
-            group=_group_filter(group),
-            err=err,
-            error=error,
-            force=force,
-            before=await self.time(),
+            queue=queue, path=path, force=force, before=await self.time(), **_fields(filters)
         )
         count = 0
         while True:
@@ -1446,18 +1410,10 @@ def _next_batch(inserts: Sequence[documents.Insert], start: int) -> list[documen
     return batch
 
 
-class ErrorFilter(NamedTuple):
-    """Selects tasks by their last error. An empty field matches every task."""
-
-    substring: str = ""  # a part of the full error, including its traceback
-    short_error: str = ""  # the exact short error, as ``raftq failures`` shows it
-
-
-def skipped_workflows(count: int, path: str, errors: ErrorFilter) -> str:
-    """Return the advice for the workflows under a path that only a fork can continue."""
-    filters = {"--err": errors.substring, "--error": errors.short_error}
-    options = " ".join(f"{name} {quoted(text)}" for name, text in filters.items() if text)
-    fork = command_line("raftq fork", path, options=options or "--all")
+def skipped_workflows(count: int, request: job_api.RequeueRequest) -> str:
+    """Return the advice for the workflows of a requeue that only a fork can continue."""
+    options = " ".join(f"--{name} {quoted(text)}" for name, text in request.filters().items())
+    fork = command_line("raftq fork", request.path or request.queue, options=options or "--all")
     subject = "1 workflow" if count == 1 else f"{count} workflows"
     return f"{subject} cannot be requeued: no step would run again. Instead, run: {fork}"
 
@@ -1473,6 +1429,11 @@ def refuse_blocked(task: Task) -> None:
     """Raise ``InvalidRequest`` for a blocked task, because a new arrival time would drop its dependencies."""
     if task.after:
         raise InvalidRequest(f"task {task.id} is waiting for other tasks, and has not run")
+
+
+def _fields(arguments: Mapping[str, Any]) -> dict[Any, Any]:
+    """Return keyword arguments as fields of a request, in which None leaves a field unset."""
+    return {name: UNSET if value is None else value for name, value in arguments.items()}
 
 
 def _group_filter(group: str | None) -> str | UnsetType:

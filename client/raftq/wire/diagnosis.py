@@ -17,8 +17,8 @@ from raftq.wire.documents import (
     ExactNames,
     GroupFilter,
     Id,
-    Prefixes,
     QueueName,
+    QueuePath,
     Reply,
     TopLevelReply,
 )
@@ -31,11 +31,11 @@ class FailuresRequest(Document):
     """Failed tasks by error, the most frequent errors first.
 
     With ``retried``, the response is about tasks that have an error and will be retried. Their ``origin`` is empty.
-    ``prefix`` selects queues: those in which the tasks failed, or in which they are now. With ``group``, only the
+    ``path`` selects the tasks that failed in a queue at or below it, or are in one now. With ``group``, only the
     tasks of that group count.
     """
 
-    prefix: Prefixes = field(default_factory=list)
+    path: QueuePath = ""
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     group: GroupFilter | UnsetType = UNSET
     retried: bool = False

@@ -5,7 +5,7 @@ a request are refused, so that a typo is noticed. The value of a task is either 
 (``value_b64``, in Base64).
 """
 
-from typing import Annotated, Final, Literal, get_args
+from typing import Annotated, Any, Final, Literal, TypedDict, get_args
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
@@ -597,6 +597,7 @@ class RenewReply(TopLevelReply, kw_only=True):
 
 # Elsewhere "" stands for the tasks without a group, so it must not select all.
 GroupFilter = Annotated[str, Meta(min_length=1, max_length=64)]
+QueuePath = Annotated[str, Meta(max_length=258, pattern=r"^[^\x00]*\Z")]  # a name and "/*"
 
 
 class TaskFilter(Document):
@@ -606,6 +607,19 @@ class TaskFilter(Document):
     err: Annotated[str, Meta(max_length=4_096)] = ""
     error: Annotated[str, Meta(max_length=4_096)] = ""
     origin: Annotated[str, Meta(max_length=256)] = ""
+
+    def filters(self) -> dict[str, Any]:
+        """Return those of these fields that are given."""
+        return {it: value for it in TaskFilter.__struct_fields__ if (value := getattr(self, it))}
+
+
+class Filters(TypedDict, total=False):
+    """The fields of :class:`TaskFilter` as keyword arguments. Only None selects all groups."""
+
+    group: str | None
+    err: str
+    error: str
+    origin: str
 
 
 SearchText = Annotated[str, Meta(max_length=256)]

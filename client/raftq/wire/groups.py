@@ -11,6 +11,7 @@ from raftq.wire.documents import (
     IdempotencyKey,
     PauseReason,
     QueueName,
+    QueuePath,
     Reply,
     TopLevelReply,
 )
@@ -62,23 +63,24 @@ class GroupsReply(TopLevelReply, kw_only=True):
 class ResumeGroupRequest(Document):
     """End the pause and the snooze of a group, if it has any. ``claimant`` is as in a change of settings.
 
-    ``queue`` can be a pattern of the form ``APP/*``.
+    Give one ``queue``, or a ``path``, which selects the queues at or below it on which you have the admin permission.
     """
 
-    queue: QueueName
     group: Annotated[str, Meta(max_length=64)]
+    queue: Annotated[str, Meta(max_length=256)] = ""
+    path: QueuePath = ""
     claimant: Annotated[str, Meta(max_length=64)] = ""
     idempotency_key: IdempotencyKey = ""
 
 
 class PauseGroupRequest(ResumeGroupRequest):
-    """Stop claims of a group's tasks in one queue, for ``duration_ms``, or if that is 0, until the group is resumed.
+    """Stop claims of a group's tasks, for ``duration_ms``, or if that is 0, until the group is resumed.
 
-    This replaces an earlier pause of the group. The queue need not have tasks. Claimed tasks can be finished, and ready
-    ones can still expire. ``reason`` appears in the explanations of why a task waits.
+    This replaces an earlier pause of the group. Claimed tasks can be finished, and ready ones can still expire.
+    ``reason`` appears in the explanations of why a task waits.
 
-    A ``queue`` of the form ``APP/*`` pauses the group in each function that a worker has declared so far, or that has
-    tasks. Its schedules go on enqueuing.
+    Give one ``queue``, which need not exist yet, or a ``path``. That also selects each function below it that a worker has
+    declared so far, or that has tasks, if you have the admin permission on it. Schedules go on enqueuing.
     """
 
     duration_ms: DurationMs = 0
@@ -89,9 +91,11 @@ class ConfigureGroupRequest(ResumeGroupRequest):
     """Replace the plan of a group: its own limits in one queue. A request without any limit removes the plan.
 
     ``max_running`` replaces the queue's ``max_running_per_group`` for this group, and ``rate`` its ``rate_per_group``.
-    They apply to waiting tasks at once. The limits of the whole queue and the order ``strict`` still apply. The queue
-    need not exist, so an app's path is accepted, but limits none of its functions. With ``only``, change or remove just
-    the limits that it names. To remove limits, ``queue`` can be a pattern of the form ``APP/*``.
+    They apply to waiting tasks at once. The limits of the whole queue and the order ``strict`` still apply. With ``only``,
+    change or remove just the limits that it names.
+
+    A limit is set in the one ``queue`` or ``path`` that you name. It need not exist yet, but the path of a known app is
+    refused. A request that only removes limits does so in all queues at or below its ``path``.
     """
 
     max_running: Count = UNSET

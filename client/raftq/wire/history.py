@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
-from raftq.wire.documents import Document, IdempotencyKey, Reply, TimeMs, TopLevelReply
+from raftq.wire.documents import Document, IdempotencyKey, QueuePath, Reply, TimeMs, TopLevelReply
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.journal.signals import SignalState
 from raftq.wire.open_sets import Open
@@ -41,12 +41,14 @@ class Selection(Document):
 class SearchRequest(Selection):
     """Search the records of the queues that you may read, newest first. A record must match all filters that you give.
 
-    ``queue`` is a name, or a prefix followed by ``*``. ``text`` is searched in the key, value, result, steps and the errors
+    ``path`` selects the queues at or below it, such as those of an app. ``queue`` instead is one name, or a prefix
+    followed by ``*``. ``text`` is searched in the key, value, result, steps and the errors
     and logs of all attempts, ignoring the case of ASCII letters, or is a whole id. ``since`` (inclusive) and ``until``
     (exclusive) apply to ``ended``. For the next page, repeat the request with ``cursor``. Only a search by ``id``
     returns earlier attempts and steps.
     """
 
+    path: QueuePath = ""
     state: Literal["", "finished", "failed", "cancelled"] = ""
     since: TimeMs = 0
     until: TimeMs = 0
@@ -185,7 +187,7 @@ class SearchReply(TopLevelReply, kw_only=True):
     A request examines a limited number of records, so a page can be short or empty and still have a ``next``.
 
     The first page of a search by ``id`` also has the last 100 ``attempts`` that no record follows yet, oldest first,
-    such as those of a job that is still retrying. Of the other filters, only ``queue`` and ``group`` apply to them.
+    such as those of a job that is still retrying. Of the other filters, only ``path``, ``queue`` and ``group`` apply to them.
     """
 
     records: list[Record]
@@ -197,9 +199,10 @@ class SearchReply(TopLevelReply, kw_only=True):
 class StatsRequest(Document):
     """Throughput, failures and run times from the job history, in periods of ``hours`` hours; at most the last 1,000.
 
-    ``queue`` is a name, or a prefix followed by ``*``. Default: all queues that you may read.
+    ``path`` and ``queue`` are as in a search. Default: all queues that you may read.
     """
 
+    path: QueuePath = ""
     queue: _Name = ""
     since: TimeMs = 0
     hours: Annotated[int, Meta(ge=1, le=744)] = 1
@@ -233,11 +236,12 @@ class StatsReply(TopLevelReply, kw_only=True):
 class DeleteRequest(Selection):
     """Delete the matching records of all tasks that have ended so far, with their attempts, on every node.
 
-    The filters are those of a search, which shows what would be deleted; give at least one. You need
-    the admin and read permissions for ``queue``, or for all queues if you name none.
-    To select an app, give ``queue`` as ``/shop/*``: ``/shop`` matches only a queue of that name.
+    The filters are those of a search, which shows what would be deleted; give at least one. Of a ``path``, only the
+    queues count on which you have the admin and read permissions. Otherwise you need both for ``queue``, or for all queues.
+    To delete all records of an app, write its path as ``/shop/*``.
     """
 
+    path: Annotated[QueuePath, Meta(min_length=1)] | UnsetType = UNSET
     idempotency_key: IdempotencyKey = ""
 
 

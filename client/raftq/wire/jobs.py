@@ -15,6 +15,7 @@ from raftq.wire.documents import (
     Prefixes,
     Priority,
     QueueName,
+    QueuePath,
     Reply,
     SearchText,
     Task,
@@ -49,16 +50,21 @@ def may_be_function(queue: str) -> bool:
     return "/" in queue.strip("/")
 
 
+def path_name(path: str) -> str:
+    """Return ``/shop`` for the paths ``/shop``, ``/shop/`` and ``/shop/*``."""
+    return path.removesuffix("/*").rstrip("/")
+
+
 def is_under(queue: str, path: str) -> bool:
     """Compare whole segments: /shop contains /shop/report, but not /shopping/report."""
-    return f"{queue}/".startswith(f"{path.rstrip('/')}/")
+    return f"{queue}/".startswith(f"{path_name(path)}/")
 
 
 class JobFilter(TaskFilter):
     """The fields that select jobs."""
 
     queue: Annotated[str, Meta(max_length=256)] = ""
-    path: Annotated[str, Meta(max_length=256)] = ""
+    path: QueuePath = ""
     state: StateFilter = ""
     cursor: Annotated[
         str, Meta(pattern=r"^([0-9]{1,16}:[0-9]:[0-9][0-9-]{0,60}:[^\x00-\x20]{0,256})?\Z")
@@ -91,12 +97,13 @@ class JobsReply(TopLevelReply, kw_only=True):
 
 
 class JobCountsRequest(Document):
-    """Count jobs by function and state: of the functions in ``exact``, of those with a ``prefix``, or else of all.
+    """Count jobs by function and state: at or below ``path``, of the functions in ``exact``, or else of all.
 
-    ``limit`` and ``sort`` apply to their queues, as in a list of queues. So a function's counts can be incomplete if the
-    limit is reached.
+    ``prefix`` adds those whose names begin with it, for a search as you type. ``limit`` and ``sort`` apply to their
+    queues, as in a list of queues. So a function's counts can be incomplete if the limit is reached.
     """
 
+    path: QueuePath = ""
     prefix: Prefixes = field(default_factory=list)
     # Each function has three queues.
     exact: Annotated[list[str], Meta(max_length=333)] = field(default_factory=list)
@@ -267,7 +274,7 @@ class DeleteTasksRequest(BulkRequest, kw_only=True):
     """
 
     queue: Annotated[str, Meta(max_length=256)] = ""
-    path: Annotated[str, Meta(max_length=256)] = ""
+    path: QueuePath = ""
 
 
 class MoveTasksRequest(BulkRequest, kw_only=True):

@@ -18,6 +18,7 @@ from raftq.wire.documents import (
     IdempotencyKey,
     JobState,
     Priority,
+    QueuePath,
     Reply,
     TaskKey,
     TimeMs,
@@ -181,7 +182,7 @@ class WorkflowsRequest(WorkflowSelection):
     so none is skipped or repeated. A page can be short or empty without being the last one.
     """
 
-    path: Annotated[str, Meta(max_length=256, pattern=WITHOUT_NUL)] = ""
+    path: QueuePath = ""
     state: Literal["", WorkflowState] = ""
     group: Annotated[str, Meta(min_length=1, max_length=64, pattern=WITHOUT_NUL)] | UnsetType = (
         UNSET

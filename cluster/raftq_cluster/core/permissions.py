@@ -62,16 +62,15 @@ def includes(outer: str, inner: str) -> bool:
     return outer == inner
 
 
+def narrower(first: str, second: str) -> str:
+    """Return the intersection of two patterns, which is the narrower one; "" if they do not overlap."""
+    if includes(first, second):
+        return second
+    return first if includes(second, first) else ""
+
+
 def overlaps(grants: Grants, permission: int, pattern: str) -> bool:
     """Return whether any grant gives the permission on at least one queue that a pattern can match."""
     return any(
-        permissions & permission and _overlap(granted, pattern) for granted, permissions in grants
+        permissions & permission and narrower(granted, pattern) for granted, permissions in grants
     )
-
-
-def _overlap(first: str, second: str) -> bool:
-    if not first.endswith("*"):
-        return matches(second, first)
-    if not second.endswith("*"):
-        return matches(first, second)
-    return first[:-1].startswith(second[:-1]) or second[:-1].startswith(first[:-1])

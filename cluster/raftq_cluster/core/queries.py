@@ -185,12 +185,12 @@ class DryRun(NamedTuple):
 class Failures(NamedTuple):
     """Counts of failed tasks by error, the most frequent error first. Result: ``list[Failure]``.
 
-    ``prefixes`` match the queue in which the tasks failed or the queue in which they are now; without prefixes, all
+    ``patterns`` match the queue in which the tasks failed or the queue in which they are now; without patterns, all
     queues match. With ``retried``, the query counts tasks that have an error and will be retried. For these,
     ``Failure.origin`` is "".
     """
 
-    prefixes: tuple[str, ...]
+    patterns: tuple[str, ...]
     limit: int
     grants: Grants | None = None  # the caller's permissions; None if it may read everything
     retried: bool = False

@@ -10,13 +10,13 @@ search waits only for the deletions in queues that it reads.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, cast
 
-from msgspec import DecodeError, Struct, json, structs
+from msgspec import DecodeError, Struct, json
 
-from raftq.wire.history import DeleteRequest, Selection
+from raftq.wire.history import Selection
 from raftq.wire.names import companion_queue, prefix_of
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
@@ -47,7 +47,7 @@ class Space(NamedTuple):
     with_caps: Callable[[op.Modify], op.Operation]
 
 
-class _Order(Struct):
+class Order(Struct):
     """The value of a deletion's doc. The doc's creation time says which records it covers."""
 
     selection: Selection
@@ -69,11 +69,12 @@ class Deletions:
         return docs
 
     async def add(
-        self, id_: str, request: DeleteRequest, expires: int, tenant: str, space: Space
-    ) -> str:
-        """Replicate a deletion, and return its id: for a retry, the first attempt's. A full node accepts it too.
+        self, orders: Mapping[str, Order], key: str, tenant: str, space: Space
+    ) -> list[str]:
+        """Replicate deletions atomically, and return their ids: for a retry with ``key``, the first attempt's.
 
-        So deletions have a small part of the store to themselves. A token can use half of what the others leave of it.
+        A full node accepts them too. So deletions have a small part of the store to themselves.
+        A token can use half of what the others leave of it.
         A deletion is also charged to the prefix of its pattern, and refused beyond the headroom of that prefix's cap.
         """
         docs = await self.current()
@@ -82,14 +83,17 @@ class Deletions:
         if _size_of(own) >= max_bytes - _size_of(docs):
             detail = f"{len(docs)} deletions are in force, {len(own)} of them yours; retry when the oldest have expired"
             raise BackendError("too_busy", detail)
-        selection = structs.replace(request, idempotency_key="")
-        fingerprint = blake2b(json.encode(selection), digest_size=FINGERPRINT_BYTES).digest()
-        header = RequestHeader(request.idempotency_key, fingerprint, tenant)
-        value = json.encode(_Order(selection, expires))
-        key = companion_queue(prefix_of(selection.queue), f"/{id_}")  # see ``docs.charged_name``
-        insert = op.DocInsert(NAMESPACE, key, tenant, id_, value=value)
-        outcome = await self._submit(space.with_caps(_modify(op.DocParts([insert]), header)))
-        return outcome.docs_inserted[0].id
+        selections = json.encode([order.selection for order in orders.values()])
+        header = RequestHeader(
+            key, blake2b(selections, digest_size=FINGERPRINT_BYTES).digest(), tenant
+        )
+        inserts = []
+        for id_, order in orders.items():
+            # A doc's key decides which prefix is charged; see ``docs.charged_name``.
+            doc_key = companion_queue(prefix_of(order.selection.queue), f"/{id_}")
+            inserts.append(op.DocInsert(NAMESPACE, doc_key, tenant, id_, value=json.encode(order)))
+        outcome = await self._submit(space.with_caps(_modify(op.DocParts(inserts), header)))
+        return [doc.id for doc in outcome.docs_inserted]
 
     async def apply(
         self,
@@ -177,8 +181,8 @@ def _size_of(docs: Sequence[DocRow]) -> int:
     return sum(_DOC_OVERHEAD_BYTES + len(doc.value) for doc in docs)
 
 
-def _order_in(doc: DocRow) -> _Order | None:
+def _order_in(doc: DocRow) -> Order | None:
     try:
-        return json.decode(doc.value, type=_Order)
+        return json.decode(doc.value, type=Order)
     except DecodeError:  # an imported file can contain any value
         return None

@@ -2,14 +2,14 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Final
 
 from raftq.wire.durations import DAY_MS
-from raftq.wire.history import DEFAULT_HISTORY_MS, DeleteRequest
+from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
@@ -17,7 +17,7 @@ from raftq_cluster.core.queries import AllSettings, Time
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history import eviction, store
 from raftq_cluster.history.database import Database, SqlGenerator, T
-from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, Space, overlap
+from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, Order, Space, overlap
 from raftq_cluster.history.ownership import OwnedDatabase
 from raftq_cluster.history.peers import (
     CALL,
@@ -119,14 +119,18 @@ class History:
         await self._deletions.apply(deletions, patterns)
         return await self._database.read(generator)
 
-    async def delete(self, id_: str, selection: DeleteRequest, tenant: str, space: Space) -> int:
-        """Delete records on all nodes, under a new unique id. Return how many this node had."""
-        pattern = selection.queue or "*"
-        last_expiry = await self.read(store.last_expiry(pattern), patterns=())
-        expires = await self._end_of_retention(last_expiry, pattern) + DAY_MS
-        id_ = await self._deletions.add(id_, selection, expires, tenant, space)
+    async def delete(
+        self, selections: Mapping[str, Selection], key: str, tenant: str, space: Space
+    ) -> int:
+        """Delete records on all nodes, under new unique ids and an idempotency key. Return how many this node had."""
+        orders, patterns = {}, [it.queue or "*" for it in selections.values()]
+        for id_, pattern in zip(selections, patterns, strict=True):
+            last_expiry = await self.read(store.last_expiry(pattern), patterns=())
+            expires = await self._end_of_retention(last_expiry, pattern) + DAY_MS
+            orders[id_] = Order(selections[id_], expires)
+        ids = await self._deletions.add(orders, key, tenant, space)
         try:
-            return await self.read(store.deleted_records(id_), [pattern])
+            return sum([await self.read(store.deleted_records(id_), patterns) for id_ in ids])
         except BackendError as error:  # ``unavailable`` would say that nothing is deleted
             detail = (
                 f"the deletion is replicated, but this node has not finished it: {error.detail}"

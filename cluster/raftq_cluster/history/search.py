@@ -97,6 +97,11 @@ def in_queue_ranges(patterns: Sequence[str]) -> Condition:
     return f"({sql or '1 = 0'})", [name for range_ in ranges for name in range_]
 
 
+def has_rows(patterns: Sequence[str]) -> SqlGenerator[bool]:
+    """Return whether a queue that matches one of the patterns has a row."""
+    return bool((yield select("1", [in_queue_ranges(patterns)], "LIMIT 1")))
+
+
 def _in_json(text: str) -> str:
     return json.encode(text).decode()[1:-1]
 

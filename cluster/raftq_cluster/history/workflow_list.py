@@ -31,7 +31,7 @@ def records(
     """Return the last records of the newest matching workflows, and the position to continue at; None at the end.
 
     Args:
-        request: the filters and the limit.
+        request: the filters, except for ``path``, and the limit.
         patterns: the queues that may be listed; None for all.
         span: the earliest ``created`` of interest, and the position that the workflows must precede.
         now_ms: the log time, at which records may have expired.
@@ -60,9 +60,6 @@ def _filters(request: WorkflowsRequest, patterns: Sequence[str] | None) -> list[
     filters = [] if patterns is None else [search.in_queues(patterns)]
     if request.workflow:
         filters.append(("queue || '' = ?", [request.workflow]))
-    if request.path:
-        path = request.path.rstrip("/") + "/"
-        filters.append((f"substr(queue || '/', 1, {len(path)}) = ?", [path]))
     if request.state:
         filters.append((f"outcome + 0 = {OUTCOMES.index(request.state)}", ()))
     if request.top_level:

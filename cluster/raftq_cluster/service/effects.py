@@ -23,6 +23,7 @@ from raftq_cluster.core.permissions import (
     Grants,
     allows,
 )
+from raftq_cluster.service.paths import patterns_of, permitted
 from raftq_cluster.service.worker_data import protected_queues
 
 Need: TypeAlias = tuple[int, str, bool]
@@ -101,6 +102,20 @@ def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
     return 0 if settle.action == dialect.TOUCH or allows(grants, CHANGE, settle.queue) else CHANGE
 
 
+def _group_needs(change: op.PauseGroup | op.ConfigureGroup, grants: Grants) -> Iterator[Need]:
+    """A path needs the permission on one of its queues. The state machine leaves out the others."""
+    if not (change.is_path and permitted(patterns_of(change.queue), grants, ADMIN)):
+        yield ADMIN, change.queue, False
+
+
+# Each prefix has a share of the plans and pauses (``core.tables.plans`` and ``pauses``), so no quota applies.
+_OF_GROUP: Final = Effects(
+    needs=_group_needs,
+    may_need=lambda change, _: ADMIN if change.is_path else 0,
+    stores_data=_never,
+    stores_keys=_never,
+)
+
 EFFECTS: Final[dict[int, Effects]] = {
     op.CLAIM: Effects(
         needs=lambda claim, _: [(CLAIM, queue, False) for queue in claim.queues],
@@ -145,18 +160,8 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_data=_never,
         stores_keys=_never,
     ),
-    op.CONFIGURE_GROUP: Effects(  # each prefix has a share of the plans (``core.tables.plans``)
-        needs=lambda plan, _: [(ADMIN, plan.queue, False)],
-        may_need=lambda _plan, _: 0,
-        stores_data=_never,
-        stores_keys=_never,
-    ),
-    op.PAUSE_GROUP: Effects(  # each prefix has a share of the pauses (``core.tables.pauses``)
-        needs=lambda pause, _: [(ADMIN, pause.queue, False)],
-        may_need=lambda _pause, _: 0,
-        stores_data=_never,
-        stores_keys=_never,
-    ),
+    op.CONFIGURE_GROUP: _OF_GROUP,
+    op.PAUSE_GROUP: _OF_GROUP,
     # It reaches only the keys of the token in its header.
     op.FORGET: Effects(
         needs=lambda _forget, _: (),

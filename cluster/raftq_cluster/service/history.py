@@ -7,6 +7,7 @@ from itertools import accumulate
 from typing import Final, TypeVar
 
 from msgspec import UNSET, Raw, UnsetType, json
+from msgspec.structs import replace
 
 from raftq.wire import history as wire
 from raftq.wire.durations import HOUR_MS
@@ -22,6 +23,7 @@ from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
+from raftq_cluster.service import paths
 from raftq_cluster.service.names import check_key
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
@@ -57,10 +59,14 @@ class HistoryView:
 
     async def search(self, request: wire.SearchRequest) -> wire.SearchReply:
         """Return a page of records."""
-        readable, now_ms = self._readable(request.queue), self._backend.now_ms()
+        readable, now_ms = self._readable_of(request), self._backend.now_ms()
+        name = paths.name_of(request.path)
 
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
-            page, cursor = yield from search.records(request, readable, now_ms)
+            # Only a search of one queue, such as a function's, can use the index of queues.
+            is_one = name and not (yield from search.has_rows([f"{name}/*"]))
+            narrowed = replace(request, queue=name) if is_one else request
+            page, cursor = yield from search.records(narrowed, readable, now_ms)
             return page, cursor, (yield from search.open_attempts(request, readable, now_ms))
 
         (page, cursor, attempts), coverage = await self._read(
@@ -77,7 +83,7 @@ class HistoryView:
         self, request: WorkflowsRequest, since: int, before: workflow_list.Position
     ) -> tuple[list[wire.Record], workflow_list.Position | None, list[wire.Gap]]:
         """Return records with values in JSON, the next position and the gaps; see ``history.workflow_list``."""
-        readable = self._readable(request.workflow)
+        readable = self._readable(request.workflow, request.path)
         generator = workflow_list.records(
             request, readable, (since, before), self._backend.now_ms()
         )
@@ -91,7 +97,7 @@ class HistoryView:
         """Return counts and run times by period."""
         now_ms, period_ms = self._backend.now_ms(), request.hours * HOUR_MS
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
-        readable = self._readable(request.queue)
+        readable = self._readable_of(request)
         generator = search.statistics(request.queue, readable, since, period_ms, now_ms)
         rows, coverage = await self._read(generator, ())  # deletions leave the statistics
         periods = [
@@ -108,24 +114,66 @@ class HistoryView:
 
     async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:
         """Delete records on all nodes. ``id_`` is a new id for this deletion."""
-        check_key(request.idempotency_key)
-        pattern = request.queue or EVERYWHERE
-        # With ``read``, a search with the same filters shows exactly the records that would be deleted.
-        for permission in (permissions.ADMIN, permissions.READ):
-            if not covers(self._grants, permission, pattern):
-                raise refusal_of(forbidden(permission, pattern))
-        if not (request.queue or request.id or request.key or request.text or request.group):
-            raise Refusal("invalid", "queue, id, key, text or group must be given", field="queue")
-        delete = partial(self._history.delete, id_, request, self._tenant, self._space)
+        check_key(key := request.idempotency_key)
+        selection = wire.Selection(
+            id=request.id, key=request.key, text=request.text, group=request.group
+        )
+        patterns = await self._deletable(request, has_filter=selection != wire.Selection())
+        selections = {
+            f"{id_}-{at}" if at else id_: replace(selection, queue=it)
+            for at, it in enumerate(patterns)
+        }
+        delete = partial(self._history.delete, selections, key, self._tenant, self._space)
         return wire.DeleteReply(deleted=await self._run(delete))
 
-    def _readable(self, pattern: str) -> list[str] | None:
-        """Return the patterns that the client may read, or None if it may read all that a request's pattern matches."""
-        if covers(self._grants, permissions.READ, pattern or EVERYWHERE):
+    async def _deletable(self, request: wire.DeleteRequest, *, has_filter: bool) -> list[str]:
+        """Return the patterns of a deletion. They need ``read`` too, so that a search shows what would be deleted."""
+        if not request.path:
+            for permission in (permissions.ADMIN, permissions.READ):
+                if not covers(self._grants, permission, request.queue or EVERYWHERE):
+                    raise refusal_of(forbidden(permission, request.queue or EVERYWHERE))
+            if not (request.queue or has_filter):
+                raise Refusal(
+                    "invalid", "path, queue, id, key, text or group must be given", field="path"
+                )
+            return [request.queue]
+        patterns = paths.permitted(
+            self._readable_of(request) or (), self._grants, permissions.ADMIN
+        )
+        if not patterns:
+            raise refusal_of(forbidden(permissions.ADMIN, request.path))
+        if has_filter or request.path.endswith("*"):
+            return patterns
+        name = paths.name_of(request.path)
+        below = [it for it in patterns if it != name]
+        if name not in patterns or (await self._read(search.has_rows(below), below))[0]:
+            raise Refusal(
+                "invalid",
+                f"to delete all records below it, give the path as '{name}/*'",
+                field="path",
+            )
+        return [name]
+
+    def _readable_of(
+        self, request: wire.SearchRequest | wire.StatsRequest | wire.DeleteRequest
+    ) -> list[str] | None:
+        """Like :meth:`_readable`, but refuse a path of which the client may read nothing."""
+        if request.queue and request.path:
+            raise Refusal("invalid", "at most one of queue and path can be given", field="path")
+        readable = self._readable(request.queue, request.path or "")
+        if request.path and not readable:
+            raise refusal_of(forbidden(permissions.READ, request.path))
+        return readable
+
+    def _readable(self, pattern: str, path: str) -> list[str] | None:
+        """Return the patterns that the client may read, of a path or of all; None for all that ``pattern`` matches."""
+        if not path and covers(self._grants, permissions.READ, pattern or EVERYWHERE):
             return None
-        if pattern and not pattern.endswith("*"):
+        if not path and pattern and not pattern.endswith("*"):
             raise refusal_of(forbidden(permissions.READ, pattern))
-        return [granted for granted, bits in self._grants if bits & permissions.READ]
+        return paths.permitted(
+            paths.patterns_of(path) or [EVERYWHERE], self._grants, permissions.READ
+        )
 
     async def _read(
         self, generator: SqlGenerator[T], patterns: Sequence[str]

@@ -50,8 +50,8 @@ from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.process_memory import wait_any
+from raftq_cluster.service import paths, streams
 from raftq_cluster.service import shard_rules as rules
-from raftq_cluster.service import streams
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain, failure_documents
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -498,9 +498,8 @@ async def _durations(service: ServiceApi, document: events.DurationsRequest) -> 
 
 
 async def _failures(service: ServiceApi, document: diagnosis.FailuresRequest) -> Result:
-    query = queries.Failures(
-        tuple(document.prefix), document.limit, retried=document.retried, group=document.group or ""
-    )
+    patterns, group = tuple(paths.patterns_of(document.path)), document.group or ""
+    query = queries.Failures(patterns, document.limit, retried=document.retried, group=group)
     answer = await service.read(query, stale=document.consistency == "stale")
     items = failure_documents(service, answer.value, retried=document.retried)
     return answer.index, diagnosis.FailuresReply(failures=items)
@@ -665,7 +664,9 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("events", _events, Forward(follows_log=True)),
     AsyncVerb("task_events", _task_events, Forward(by_id="id")),
     AsyncVerb("reason", _reason, Forward(by_id="id")),
-    AsyncVerb("failures", _failures, Forward(merge=rules.failures, lists_data=True)),
+    AsyncVerb(
+        "failures", _failures, Forward(by_path="path", merge=rules.failures, lists_data=True)
+    ),
     AsyncVerb("failure", _failure, Forward(by_queue="queue")),
     AsyncVerb("problems", _problems, Forward(merge=rules.problems, may_be_partial=True)),
     AsyncVerb("workers", _workers, Forward(merge=rules.workers)),

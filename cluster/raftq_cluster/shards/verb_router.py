@@ -18,6 +18,7 @@ from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.operations import with_header
 from raftq_cluster.core.permissions import Grants
+from raftq_cluster.service import paths
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.view import EVENTS_GONE
@@ -110,7 +111,7 @@ class VerbRouter:
         if rule.follows_log:
             named = [locator.shard_to_read(id_, grants) for id_ in document.id]
             return [next(filter(None, [*named, *map(owners.of, document.prefix)]), owners.own)]
-        path = getattr(document, rule.by_path, "").rstrip("/")
+        path = paths.name_of(getattr(document, rule.by_path, ""))
         if queue := getattr(document, rule.by_queue, "") or path:
             other = getattr(document, rule.with_queue, "") or queue
             if owners.of(other) != owners.of(queue):

@@ -47,8 +47,8 @@ class Site(NamedTuple):
         await self.client.delete(task)
         return task.id
 
-    async def values(self, queue: str = "", **filters: Any) -> list[Any]:
-        return [it.value for it in (await self.client.search_history(queue, **filters)).records]
+    async def values(self, path: str = "", **filters: Any) -> list[Any]:
+        return [it.value for it in (await self.client.search_history(path, **filters)).records]
 
 
 @asynccontextmanager
@@ -169,7 +169,7 @@ async def test_search_history_filters_and_pages(
     assert await site.values(text="a_b") == ["a_b"]
     assert await site.values(text="zoë") == [["zoë", 1.1], "zoë"]
     assert await site.values("/shop/sms", text="a") == ["ada@example.org", 'a "100%" b']
-    assert await site.values("/shop/s*", limit=2) == ["ada@example.org", "zoë"]
+    assert await site.values(queue="/shop/s*", limit=2) == ["ada@example.org", "zoë"]
     assert await site.values(since="30s", until="10s") == ["axb", "zoë"]
     assert await site.values(until=datetime(2001, 1, 1, tzinfo=UTC)) == []
     first = await site.client.search_history(limit=4)

@@ -128,10 +128,12 @@ def test_node_conforms_to_openapi_document(
     )
 
 
-def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR0911 - a case for each path
+def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR0911, PLR0912 - a case for each path
     """Return whether a request combines filters in a way that its schema allows and its description forbids."""
     fields = case.body if isinstance(case.body, dict) else case.query
     given = {name for name, value in fields.items() if value}
+    if str(fields.get("path")).rstrip("/").endswith("*"):
+        return True
     selection = given & {"id", "key", "workflow"}
     names_one_workflow = selection in ({"id"}, {"id", "workflow"}, {"key", "workflow"})
     match case.path:
@@ -150,7 +152,11 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
         case "/v1/schedules/delete":  # needs a function, and the group of any existing schedule
             return "group" in given or not re.search("/[^/]+$", str(fields.get("queue")))
         case "/v1/history/delete":
-            return not given & {"queue", "id", "key", "text"}
+            return "path" in given or not given & {"queue", "id", "key", "text"}
+        case "/v1/history" | "/v1/history/stats":
+            return given >= {"queue", "path"}
+        case "/v1/groups/pause" | "/v1/groups/resume" | "/v1/groups/configure":
+            return "path" in given or "queue" not in given or str(fields["queue"]).endswith("*")
         case "/v1/workflows" if given & {"id", "key"}:
             of_list = {"state", "group", "key_prefix", "signal", "path", "top_level", "cursor"}
             return not names_one_workflow or bool(given & of_list)

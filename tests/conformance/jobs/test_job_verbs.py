@@ -95,7 +95,7 @@ async def test_jobs_pages_through_the_functions_under_a_path(shop, monkeypatch):
             if not (cursor := page.next):
                 break
         assert "".join(sorted(found)) == expected
-    counts = await shop.client.job_counts(prefix="/shop/", exact="/shopping/mail")
+    counts = await shop.client.job_counts("/shop", exact="/shopping/mail")
     assert astuple(counts[-1])[1:9] == (1, 1, 1, 1, 1, 0, 0, 1)
     assert [(row.name, row.waiting, row.failed) for row in counts] == [
         ("/shop/admin/report", 2, 0), (MAIL, 0, 3), ("/shop/schedules", 1, 0), ("/shopping/mail", 1, 0),

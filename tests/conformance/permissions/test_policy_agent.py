@@ -189,7 +189,7 @@ async def test_queues_under_app_prefix_lists_allowed_queues(
     ("name", "warn", "queue", "is_known"),
     [
         ("alice", warn_if_unknown_path, "/shared", True),
-        ("alice", warn_if_unknown_path, "shared", True),
+        ("alice", warn_if_unknown_path, "/shared/*", True),
         ("alice", warn_if_unknown_queue, "/shared/inbox", True),
         ("bob", warn_if_unknown_queue, "/shared/inbox", True),
         ("alice", warn_if_unknown_queue, "/shared/idle", True),

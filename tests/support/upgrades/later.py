@@ -130,7 +130,11 @@ def _add_operation(node: _Package) -> None:
     )
     node.update("shards/placement", "_SLOW_PATH_KINDS", "|= {op.LATER_PAUSE}")
     node.update("shards/wire", "_OPERATIONS", "|= {op.LATER_PAUSE: op.LaterPause}")
-    node.update("service/effects", "EFFECTS", "|= {op.LATER_PAUSE: EFFECTS[op.PAUSE_GROUP]}")
+    node.update(
+        "service/effects",
+        "EFFECTS",
+        "|= {op.LATER_PAUSE: EFFECTS[op.PAUSE_GROUP]._replace(needs=lambda it, _: [(ADMIN, it.queue, False)], may_need=lambda *_: 0)}",
+    )
     node.add_feature("Pauses.", "LaterPause")
 
 

@@ -5,7 +5,6 @@ import json
 from tests.support.client.raftq_command import NOW_MS, invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq import NotFound
 from raftq.wire.diagnosis import Failure, FailureReply, SharedTrait
 
 REFUSED = Failure(
@@ -40,9 +39,13 @@ def test_failures_lists_errors_with_counts():
 
 
 def test_failures_why_explains_error_as_text():
-    client = RecordingClient(failure=TOLD)
+    client = RecordingClient(failures=[REFUSED], failure=TOLD)
     ran = invoke(client, "failures", "mail", "--why", "--err", "order", "-o", "table")
-    assert client.calls[0] == ("failure", ("mail", "order"), {"group": None, "retried": False})
+    assert client.calls[1] == (
+        "failure",
+        ("mail", REFUSED.error),
+        {"group": None, "retried": False},
+    )
     assert ran.out.splitlines()[0] == r"error     Refused: order … \u001b[0m"
     assert ran.out.splitlines()[5:] == [
         "shared    to = ada: 6 of 7, and 1 of 50 others",
@@ -53,24 +56,21 @@ def test_failures_why_explains_error_as_text():
 
 
 def test_failures_why_explains_error_as_json():
-    told = json.loads(invoke(RecordingClient(failure=TOLD), "failures", "mail", "--why").out)
+    told = json.loads(
+        invoke(RecordingClient(failures=[REFUSED], failure=TOLD), "failures", "mail", "--why").out
+    )
     assert told["failure"]["tasks"] == 7
     assert told["failure"]["first"] == "1970-01-01T00:15:40.000Z"
     assert told["shared"][1]["value"] == "w1"
 
 
-def test_failures_why_picks_most_frequent_error_under_prefix():
-    def explain(queue, _error, **_kind):
-        if queue != "mail":
-            raise NotFound(f"no task of {queue} has failed with this error")
-        return TOLD
-
-    client = RecordingClient(failures=[OTHERS, REFUSED], failure=explain)
-    ran = invoke(client, "failures", "ma", "--why", "--err", "order")
+def test_failures_why_picks_most_frequent_error_under_path():
+    client = RecordingClient(failures=[OTHERS, REFUSED], failure=TOLD)
+    ran = invoke(client, "failures", "mail", "--why", "--err", "order")
     assert json.loads(ran.out)["failure"]["origin"] == "mail"
     client.answers["failures"] = []
-    ran = invoke(client, "failures", "ma", "--why")
-    assert (ran.code, ran.err) == (4, "no task of ma has failed\n")
+    ran = invoke(client, "failures", "mail", "--why")
+    assert (ran.code, ran.err) == (4, "no task of mail has failed\n")
 
 
 def test_failures_why_without_queue_picks_most_frequent_error():

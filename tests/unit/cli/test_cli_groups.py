@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
-from raftq import Client, Insert, InvalidRequest
-from raftq.cli.error_messages import CONFLICT, NOTHING, USAGE
+from raftq import Client, Insert
+from raftq.cli.error_messages import CONFLICT, NOTHING, OK, USAGE
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.wire.documents import Filters, TaskFilter
 from raftq_cluster.service.jobs import bulk
 
 Raftq = Callable[[str], Ran]
@@ -31,7 +32,7 @@ def raftq(queue: MemoryQueue[ManualClock], client: Client) -> Raftq:
     return lambda line: invoke(Opened(queue), *line.split())
 
 
-@pytest.mark.parametrize(("path", "total"), [("/shop", 2), ("shop/", 2), ("/shop/mail", 1)])
+@pytest.mark.parametrize(("path", "total"), [("/shop", 2), ("/shop/*", 2), ("/shop/mail", 1)])
 def test_group_selects_the_same_jobs_in_every_command(raftq: Raftq, path: str, total: int) -> None:
     for command in ("requeue", "cancel --state failed", "rm", "history --delete"):
         assert f": {total} " in raftq(f"{command} {path} --group a --dry-run").err, command
@@ -40,7 +41,7 @@ def test_group_selects_the_same_jobs_in_every_command(raftq: Raftq, path: str, t
         assert sum(row.get("tasks", 1) for row in rows) == total, command
 
 
-@pytest.mark.parametrize("path", ["/shop", "shop", "/shop/*"])
+@pytest.mark.parametrize("path", ["/shop", "/shop/*"])
 def test_queues_pause_holds_back_group_in_each_function(
     raftq: Raftq, client: Client, path: str
 ) -> None:
@@ -102,9 +103,24 @@ def test_rm_rejects_unclear_selection(raftq: Raftq, words: str) -> None:
     assert raftq(f"rm {words} --yes").code == USAGE
 
 
-def test_delete_tasks_needs_group_with_path(client: Client) -> None:
-    with pytest.raises(InvalidRequest, match="path needs group"):
-        client.delete_tasks(path="/shop")
+@pytest.mark.parametrize("command", ["jobs", "cancel", "requeue", "rm --group a", "fork"])
+@pytest.mark.parametrize("name", TaskFilter.__struct_fields__)
+def test_command_passes_each_filter_and_refuses_an_empty_one(
+    raftq: Raftq, command: str, name: str
+) -> None:
+    line = f"{command} /shop {'' if command == 'jobs' else '--dry-run'} --{name}="
+    ran = raftq(f"{line}absent")
+    assert (ran.code, ran.out) == (OK if command == "jobs" else NOTHING, "")
+    assert "it is empty" in raftq(line).err
+    assert name in Filters.__annotations__
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["jobs", "failures", "history", "history --group a --delete --yes", "queues pause --group a"],
+)
+def test_command_suggests_the_missing_slash_of_a_path(raftq: Raftq, words: str) -> None:
+    assert "did you mean /shop?" in raftq(f"{words} shop").err
 
 
 def test_schedules_rm_rejects_an_empty_path(queue: MemoryQueue[ManualClock]) -> None:

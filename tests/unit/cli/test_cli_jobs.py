@@ -49,7 +49,7 @@ def run(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
     ("words", "hint"),
     [
         (["jobs", "/shpo"], "no queue called /shpo has tasks or a worker: did you mean /shop?"),
-        (["jobs", "shop"], ""),
+        (["jobs", "/shop"], ""),
         (["requeue", "/shpo", "--all"], "did you mean /shop?"),
         (["cancel", "/shop/mial", "--all"], "did you mean /shop/mail?"),
         (
@@ -93,7 +93,7 @@ def test_queues_pause_of_unknown_queue_saves_setting_and_shows_undo(queue):
 
 def test_jobs_filters_by_state(queue, jobs):
     for state, job in jobs.items():
-        (line,) = run(queue, "jobs", "shop", "--state", state).out.splitlines()
+        (line,) = run(queue, "jobs", "/shop", "--state", state).out.splitlines()
         assert json.loads(line)["id"] == job.id
     shown = run(queue, "jobs", "/shop/mail", "--err", "KeyError", "-o", "table").out
     assert shown.splitlines()[1].split() == [
@@ -120,7 +120,7 @@ def test_jobs_reports_truncated_list(queue, client):
     assert (ran.out.count("\n"), ran.err) == (2, "there are more; --limit N shows them\n")
 
 
-@pytest.mark.parametrize("name", ["/shop", "shop/mail", "/shop/mail/err"])
+@pytest.mark.parametrize("name", ["/shop", "/shop/*", "/shop/mail/err"])
 def test_requeue_counts_and_requeues_failed_jobs(queue, jobs, name):
     ran = run(queue, "requeue", name, "--all", "--dry-run")
     assert ran.err == "dry run, nothing was changed: 1 task would be requeued\n"
@@ -340,11 +340,11 @@ def test_jobs_by_group_shows_backlogs_and_pauses(
     [
         ("queues pause /shop/mail --for 1h", "need --group"),
         ("queues pause /shop/mail --group acme --for 0s", "above 0"),
-        ("queues pause /sh* --group acme", "the form APP/*"),
-        ("queues resume /* --group acme", "the form APP/*"),
+        ("queues pause /sh* --group acme", "whole segments"),
+        ("queues resume /* --group acme", "must name an app or a queue"),
         ("queues pause /shop/* --group acme", "no function or queue matches"),
         ("queues set /shop/mail --group acme --burst 5", "give only --max-running"),
-        ("queues set /shop/* --group acme --rate 1/s", "not for an app or a pattern"),
+        ("queues set /shop/* --group acme --rate 1/s", "not for an app"),
         ("jobs /shop --by-group --state failed", "cannot be combined"),
     ],
 )

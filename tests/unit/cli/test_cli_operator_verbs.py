@@ -352,9 +352,6 @@ def test_jobs_counts_by_function_and_state():
         "/shop/mail,3,1,2,3,1,5,4,7,true",
         "/shop/report,0,0,0,0,0,0,1,0,false",
     ]
-    assert client.asked("job_counts")[0]["prefix"] == ["/shop"]
-    invoke(client, "jobs", "shop")
-    assert client.asked("job_counts")[1]["prefix"] == ["shop", "/shop"]
     assert "4" in invoke(client, "jobs", "-o", "table").out
 
 
@@ -364,7 +361,7 @@ def test_jobs_lists_idle_functions_but_not_plain_queues():
     client = RecordingClient(job_counts=[JobCounts(name="emails")], workers=[worker])
     assert invoke(client, "jobs", "-o", "id").out == "/shop/mail\n"
     client = RecordingClient(workers=[worker])
-    assert invoke(client, "jobs", "shop", "-o", "id").out == "/shop/mail\n"
+    assert invoke(client, "jobs", "/shop", "-o", "id").out == "/shop/mail\n"
     assert invoke(client, "jobs", "/other", "-o", "id").out == ""
 
 

@@ -70,7 +70,7 @@ def test_schedules_add_lists_known_functions_for_unknown_one(monkeypatch):
     served = ["/shop/mail", "/shop/schedules", "emails"]
     worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
     counts = [JobCounts(name="/shop/report"), JobCounts(name="orders")]
-    client = RecordingClient(workers=[worker], job_counts=counts)
+    client = RecordingClient(workers=[worker], job_counts=lambda path, **_: [] if path else counts)
     told = invoke(client, "schedules", "add", "/shop/mial", "1h").err
     assert (
         "/shop/mial has no jobs and no known worker; known are /shop/mail, /shop/report\n" in told

@@ -37,7 +37,7 @@ def test_list_has_live_and_ended_workflows_of_a_group():
 
 
 def test_workflows_prints_pages(workflows):
-    first = workflows("shop/order", "--limit", "2")
+    first = workflows("/shop/order", "--limit", "2")
     assert ("zeta-1" in first.out, "acme-2" in first.out, "acme-1" in first.out) == (
         True,
         True,

@@ -76,6 +76,8 @@ MUST_MATCH: Final = {
     ("CancelRequest", "path"),
     ("DeleteTasksRequest", "path"),
     ("RequeueRequest", "path"),
+    ("DeleteRequest", "path"),
+    *[(f"{name}GroupRequest", "path") for name in ("Configure", "Pause", "Resume")],
     ("ConfigureRequest", "retention_ms"),
 }
 STORED_FORMS: Final = {"header": Header, "status": Waits, "journal": JournalEntry}
@@ -95,6 +97,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         **dict.fromkeys(("version", "step", "number", "claims"), 1),
         **dict.fromkeys(("CancelRequest.queue", "RequeueRequest.queue"), queue),
         "DeleteTasksRequest.queue": queue,
+        **{f"{name}GroupRequest.queue": queue for name in ("Configure", "Pause", "Resume")},
         "MoveTasksRequest.to": f"{queue}/moved",
         "queues": [queue],
         "after": [id_],

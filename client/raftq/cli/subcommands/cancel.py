@@ -1,18 +1,18 @@
 """``raftq cancel``: cancel tasks, even if a worker holds them."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import NOTHING, OK, USAGE
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
-from raftq.cli.job_search import ACTIVE_STATES, filter_options, spelled_path
+from raftq.cli.job_search import ACTIVE_STATES, filter_options, given
 from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.wire.jobs import CancelRequest, StateFilter
+    from raftq.wire.jobs import CancelRequest
 
 
 @click.command(
@@ -35,12 +35,7 @@ if TYPE_CHECKING:
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation,
-    args: tuple[str, ...],
-    state: "StateFilter | None",
-    group: str | None,
-    *,
-    everything: bool,
+    invocation: Invocation, /, args: tuple[str, ...], *, everything: bool, **filters: Any
 ) -> int:
     """Cancel tasks by their ids, or the jobs of an app or function, even while a worker runs them.
 
@@ -52,18 +47,16 @@ def command(
     cancelled at once, unless they have an undo. Any other task is deleted if a worker holds it, or if its queue is not
     named APP/FUNCTION.
     """
-    from msgspec import UNSET
-
     from raftq.cli.job_actions import Tally
     from raftq.wire.jobs import CHANGED, CancelRequest
 
-    if (everything or state or group) and len(args) > 1:
-        raise click.UsageError("Name one app or function with --all, --state or --group.")
-    tally, request = Tally(), CancelRequest(ids=list(args), dry_run=invocation.dry_run)
+    by_path = (filters := given(filters)) or everything
+    if by_path and len(args) > 1:
+        raise click.UsageError("Name one app or function with --all or a filter.")
+    tally, request = Tally(), CancelRequest(ids=list(args), dry_run=invocation.dry_run, **filters)
     with invocation.client() as client:
-        if everything or state or group:
-            request.ids, request.path = [], spelled_path(client, args[0])
-            request.state, request.group = state or "", group or UNSET
+        if by_path:
+            request.ids, request.path = [], args[0]
             _confirm(invocation, client, request)
         tally.run(invocation, client, request)
         if not tally.outcomes:

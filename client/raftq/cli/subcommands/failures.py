@@ -1,7 +1,6 @@
 """``raftq failures``: count failed tasks by error, and explain an error."""
 
 import shlex
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
@@ -9,7 +8,8 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import NOTHING, OK
 from raftq.cli.invocation import Invocation, connection_options, table_options
-from raftq.cli.job_search import group_option, spelled_path
+from raftq.cli.job_search import filter_options
+from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ MAX_ERRORS: Final = 1_000  # the most errors that a node lists
 class _Selection(NamedTuple):
     """The filters of the command line."""
 
-    queue: str
+    path: str
     err: str
     group: str | None
 
@@ -30,14 +30,9 @@ class _Selection(NamedTuple):
         self, client: "Client", *, retrying: bool, limit: int = MAX_ERRORS
     ) -> "list[Failure]":
         """Return the matching errors, the most frequent first."""
-        from raftq.wire.jobs import is_under
-
-        queue, err, group = self
-        # Some filters are applied here and not by the node, so they need all errors.
-        wanted = MAX_ERRORS if err or group else limit
-        found = client.failures(queue or (), wanted, group=group, retried=retrying)
-        if group and queue:
-            found = [it for it in found if is_under(it.queue, queue) or is_under(it.origin, queue)]
+        path, err, group = self
+        # The node does not filter by the error, so that needs all errors.
+        found = client.failures(path, MAX_ERRORS if err else limit, group=group, retried=retrying)
         return [it for it in found if err in it.error][:limit]
 
 
@@ -52,13 +47,13 @@ class _Selection(NamedTuple):
         "raftq failures emails --why --err 'Connection refused'",
     ),
 )
-@click.argument("queue", default="")
-@group_option
+@click.argument("path", default="")
+@filter_options((), "group")
 @click.option("--err", default="", metavar="TEXT", help="Only errors that contain this text.")
 @click.option(
     "--why",
     is_flag=True,
-    help="Explain the most frequent error of QUEUE: what its tasks have in common.",
+    help="Explain the most frequent error of PATH: what its tasks have in common.",
 )
 @click.option(
     "--retrying", is_flag=True, help="Count the tasks that have an error and will be retried."
@@ -69,7 +64,7 @@ class _Selection(NamedTuple):
 @click.pass_obj
 def command(
     invocation: Invocation,
-    queue: str,
+    path: str,
     err: str,
     limit: int,
     *,
@@ -79,19 +74,19 @@ def command(
 ) -> int:
     """Count failed tasks by error, the most frequent error first.
 
-    Errors that differ only in numbers and ids are counted together. QUEUE is a queue name or prefix; with --group,
-    it is the path of an app or function. If no task has failed permanently,
-    --why explains an error of tasks that will be retried.
+    Errors that differ only in numbers and ids are counted together. PATH is an app, a function or a queue. If no task has
+    failed permanently, --why explains an error of tasks that will be retried.
     """
     from raftq.cli.columns import FAILURES
 
     with invocation.client() as client:
-        selection = _Selection(spelled_path(client, queue) if group else queue, err, group)
+        selection = _Selection(path, err, group)
         if why:
             return _print_explanation(invocation, client, selection, retrying=retrying)
-        invocation.printer.rows(
-            FAILURES, selection.failures(client, retrying=retrying, limit=limit)
-        )
+        failures = selection.failures(client, retrying=retrying, limit=limit)
+        invocation.printer.rows(FAILURES, failures)
+        if path and not failures:
+            warn_if_unknown_path(invocation, client, path)
         if not retrying:
             _report_retrying(invocation, client, selection)
     return OK
@@ -104,12 +99,12 @@ def _print_explanation(
     from raftq.cli.documents import document_of
     from raftq.cli.failure_details import failure_details
 
-    queue, err, group = selection
+    path, err, group = selection
     explanation = _explain(client, selection, retrying=retrying)
     if explanation is None and not retrying:  # no task has failed permanently
         explanation = _explain(client, selection, retrying=True)
     if explanation is None:
-        of_queue = f" of {queue}" if queue else ""
+        of_queue = f" of {path}" if path else ""
         of_queue += f" in the group {group!r}" if group else ""
         with_error = " with this error" if err else ""
         invocation.say(f"no task{of_queue} has failed{with_error}")
@@ -123,12 +118,12 @@ def _print_explanation(
 
 def _report_retrying(invocation: Invocation, client: "Client", selection: _Selection) -> None:
     """Report how many more tasks have an error but will be retried, and their most frequent error."""
-    queue, err, group = selection
+    path, err, group = selection
     failures = selection.failures(client, retrying=True)
     if tasks := sum(failure.tasks for failure in failures):
         most_frequent = failures[0]
         subject = "1 more task has" if tasks == 1 else f"{tasks} more tasks have"
-        hint = ["raftq", "failures", queue, "--retrying", *(["--err", err] if err else [])]
+        hint = ["raftq", "failures", path, "--retrying", *(["--err", err] if err else [])]
         hint += ["--group", group] if group else []
         invocation.say(f"{subject} an error and will be retried: {shlex.join(filter(None, hint))}")
         error = most_frequent.error or "(no message)"
@@ -136,16 +131,10 @@ def _report_retrying(invocation: Invocation, client: "Client", selection: _Selec
 
 
 def _explain(client: "Client", selection: _Selection, *, retrying: bool) -> "FailureReply | None":
-    """Explain the most frequent error of the selected queue, or else of those below it. Return None if there is none."""
-    from raftq.errors import NotFound
-
-    name, err, group = selection
-    if name:
-        with suppress(NotFound):
-            return client.failure(name, err, group=group, retried=retrying)
+    """Explain the most frequent of the selected errors. Return None if there is none."""
     for failure in selection.failures(client, retrying=retrying):
         # A task that will be retried is still in its queue. A failed one is in a dead-letter queue, and came from origin.
         queue = failure.queue if retrying else failure.origin
         if queue:
-            return client.failure(queue, failure.error, group=group, retried=retrying)
+            return client.failure(queue, failure.error, group=selection.group, retried=retrying)
     return None

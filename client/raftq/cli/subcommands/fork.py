@@ -1,22 +1,16 @@
 """``raftq fork``: run a workflow again from one of its steps."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import ERROR, NOTHING, OK
-from raftq.cli.invocation import (
-    Invocation,
-    connection_options,
-    dry_run_option,
-    error_filter_options,
-    yes_option,
-)
+from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
+from raftq.cli.job_search import filter_options, find_jobs, given, not_empty
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.client.async_client import ErrorFilter
 
 
 @click.command(
@@ -28,33 +22,36 @@ if TYPE_CHECKING:
         "raftq fork /shop/order --err 'Connection refused'",
     ),
 )
-@click.argument("name", metavar="ID | QUEUE")
+@click.argument("name", metavar="ID | PATH", callback=not_empty)
 @click.option(
     "--step",
     type=click.IntRange(min=1),
     help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
     " cancelled, or the first step that was compensated; required if that would repeat a step that has succeeded, or contradict the answer to an update]",
 )
-@click.option("--all", "everything", is_flag=True, help="All workflows that have failed in QUEUE.")
-@error_filter_options
+@click.option("--all", "everything", is_flag=True, help="All workflows that have failed in PATH.")
+@filter_options()
 @dry_run_option
 @yes_option
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, name: str, step: int | None, errors: "ErrorFilter", *, everything: bool
+    invocation: Invocation, /, name: str, step: int | None, *, everything: bool, **filters: Any
 ) -> int:
     """Continue a workflow that has ended, has failed or does not match its code as a new workflow, and print its id.
 
     The new workflow takes over the key and the pending compensations, so a workflow can be forked only once. It reuses
     the steps before --step, and runs the others with new idempotency keys. The command first names these steps, and asks
-    for confirmation. QUEUE is a dead-letter queue, or the path of an app or function.
+    for confirmation. PATH is an app, a function or a dead-letter queue.
     """
     with invocation.client() as client:
-        if everything or errors.substring or errors.short_error:
-            return _fork_all(
-                invocation, client, _failed_ids(invocation, client, name, errors), step
+        if (filters := given(filters)) or everything:
+            # All are listed before the first fork, which might otherwise fail in time to be forked again.
+            failed = find_jobs(
+                invocation, client, path=name, state="failed", omit_values=True, **filters
             )
+            ids = [task.id for task in failed if task.kind == "workflow" and not task.cancelled]
+            return _fork_all(invocation, client, ids, step)
         if name.startswith("/") and not client.workflows(id=name):
             raise click.UsageError(
                 f"To fork the failed workflows of {name}, add --all or --err TEXT."
@@ -100,19 +97,6 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
         "these signals stay dropped:": ", ".join(dropped),
     }
     return printable("; ".join([text, *(f"{note} {it}" for note, it in notes.items() if it)]))
-
-
-def _failed_ids(
-    invocation: Invocation, client: "Client", path: str, errors: "ErrorFilter"
-) -> list[str]:
-    """Return all ids before the first fork, which might otherwise fail in time to be forked again."""
-    from raftq.cli.job_search import find_jobs, spelled_path
-
-    selection = {"err": errors.substring, "error": errors.short_error, "omit_values": True}
-    failed = find_jobs(
-        invocation, client, path=spelled_path(client, path), state="failed", **selection
-    )
-    return [task.id for task in failed if task.kind == "workflow" and not task.cancelled]
 
 
 def _fork_all(invocation: Invocation, client: "Client", ids: list[str], step: int | None) -> int:

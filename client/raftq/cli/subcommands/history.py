@@ -1,6 +1,5 @@
 """``raftq history``: search the records of jobs that have ended, show one, or delete records."""
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -16,10 +15,10 @@ from raftq.cli.invocation import (
     table_options,
     yes_option,
 )
-from raftq.cli.job_search import FINAL_STATES, filter_options
+from raftq.cli.job_search import FINAL_STATES, filter_options, given, not_empty
 from raftq.cli.option_types import PAST_MOMENT
 from raftq.cli.progress import Progress
-from raftq.cli.suggestions import warn_if_unknown_queue
+from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.times import local_clock
 from raftq.cli.workflow_details import signal_summary
 from raftq.wire.printable import printable
@@ -95,18 +94,21 @@ _RECORDS: Final = TableLayout(
         "raftq history /shop --group acme --delete --dry-run",
     ),
 )
-@click.argument("queue", default="")
-@filter_options(FINAL_STATES)
+@click.argument("path", required=False, callback=not_empty)
+@filter_options(FINAL_STATES, "group")
+@click.option(
+    "--queue", callback=not_empty, help="Instead of PATH: one queue, or a prefix followed by *."
+)
 @click.option("--since", type=PAST_MOMENT, help="Only jobs that ended since: 2d, or a time.")
 @click.option("--until", type=PAST_MOMENT, help="Only jobs that ended before: 1h, or a time.")
-@click.option("--task-key", "task_key", default="", help="Only jobs with this key.")
+@click.option("--task-key", "task_key", callback=not_empty, help="Only jobs with this key.")
 @click.option(
     "--text",
-    default="",
+    callback=not_empty,
     help="Only records with this text in their arguments, result, errors, logs or steps.",
 )
 @click.option(
-    "--id", "id_", default="", help="Show this job, with all its attempts, logs and steps."
+    "--id", "id_", callback=not_empty, help="Show this job, with all its attempts, logs and steps."
 )
 @click.option(
     "--limit",
@@ -123,28 +125,25 @@ _RECORDS: Final = TableLayout(
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, /, id_: str, task_key: str, *, delete: bool, **filters: Any
+    invocation: Invocation,
+    /,
+    id_: str | None,
+    task_key: str | None,
+    *,
+    delete: bool,
+    **filters: Any,
 ) -> None:
     """Search the jobs that have finished, failed or were cancelled, newest first.
 
-    QUEUE is the queue of a function, the path of an app, or a prefix followed by *: '/shop/send_*'.
-    Jobs are recorded for seven days by default.
+    PATH is an app, a function or a queue. Jobs are recorded for seven days by default.
     For other queues, turn the history on with raftq queues set QUEUE --history 7d.
     """
-    filters = {
-        name: value for name, value in {"id": id_, "key": task_key, **filters}.items() if value
-    }
+    filters = given({"id": id_, "key": task_key, **filters})
     with invocation.client() as client:
-        queues = [filters.pop("queue", "")]
-        if queues[0]:
-            # Without a group, a queue that has records does not include the queues below it.
-            patterns = _patterns_of(client, queues[0])
-            queues = patterns if "group" in filters else patterns[:1]
         if delete:
-            _delete(invocation, client, queues, filters)
+            _delete(invocation, client, filters)
             return
-        queue = queues[-1]
-        page = client.search_history(queue, **filters)
+        page = client.search_history(**filters)
         is_details = id_ and invocation.printer.fmt == "table"
         if id_ and not (page.records or (is_details and page.attempts)):
             raise click.ClickException(
@@ -156,28 +155,15 @@ def command(
         else:
             invocation.printer.rows(_RECORDS, page.records)
         say_what_is_missing(invocation, page)
-        is_one_queue = queue and not queue.endswith("*")
-        if is_one_queue and not (page.records or client.search_history(queue, limit=1).records):
-            warn_if_unknown_queue(invocation, client, queue)
+        if (path := filters.get("path")) and not page.records:
+            _warn_if_unknown(invocation, client, path)
 
 
-def _patterns_of(client: "Client", path: str) -> list[str]:
-    """Return the queue with this path and the pattern for the functions below it, as far as they have records."""
-    from raftq.errors import PermissionDenied
-
-    if path.endswith("*"):
-        return [path]
-    # Records outlive their queues, so only the history can tell. Users often omit the first slash.
-    name, found, permitted = path.rstrip("/"), [], []
-    for it in dict.fromkeys([name, f"/{name.lstrip('/')}"]):
-        for pattern in filter(None, [it, f"{it}/*"]):
-            with suppress(PermissionDenied):
-                if client.history_stats(pattern, hours=_MONTH_HOURS).periods:
-                    found.append(pattern)
-                permitted.append(pattern)
-        if found:
-            return found
-    return permitted[:1] or [path]
+def _warn_if_unknown(invocation: Invocation, client: "Client", path: str) -> None:
+    if not client.history_stats(
+        path, hours=_MONTH_HOURS
+    ).periods:  # they outlive queues and records
+        warn_if_unknown_path(invocation, client, path)
 
 
 def say_what_is_missing(invocation: Invocation, page: "HistoryPage | WorkflowPage") -> None:
@@ -192,58 +178,43 @@ def say_what_is_missing(invocation: Invocation, page: "HistoryPage | WorkflowPag
         )
 
 
-def _delete(
-    invocation: Invocation, client: "Client", queues: list[str], filters: dict[str, Any]
-) -> None:
+def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -> None:
     selection = {name: value for name, value in filters.items() if name != "limit"}
-    # A deletion must not be wider than it looks, as it would be with --limit 1, or with --text "$UNSET".
+    # A deletion must not be wider than it looks, as it would be with --limit 1.
     context = click.get_current_context()
     for name in ("state", "since", "until", "limit", "cursor"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             raise click.UsageError(f"--delete cannot be combined with --{name}.")
-    for name in ("queue", "id_", "task_key", "text"):
-        if (
-            context.get_parameter_source(name) is not ParameterSource.DEFAULT
-            and not context.params[name]
-        ):
-            raise click.UsageError("--delete cannot be combined with an empty filter.")
-    if not (selection or any(queues)):
-        raise click.UsageError("--delete needs QUEUE, --group, --id, --task-key or --text.")
-    if not selection and queues != [context.params["queue"]]:
-        raise click.UsageError(f"To delete all its records, give QUEUE as {queues[0]!r}.")
+    if not selection:
+        raise click.UsageError("--delete needs PATH, --queue, --group, --id, --task-key or --text.")
     if invocation.dry_run:
-        invocation.say_done(_counted(_preview(invocation, client, queues, selection)), "deleted")
+        count = _preview(invocation, client, selection)
+        invocation.say_done(_counted(count), "deleted")
     else:
-        place = " and ".join(queues) or "all queues"
-        conditions = "".join(f" with the {name} {value!r}" for name, value in selection.items())
+        others = {name: it for name, it in selection.items() if name not in ("path", "queue")}
+        place = selection.get("path") or selection.get("queue", "all queues")
+        conditions = "".join(f" with the {name} {value!r}" for name, value in others.items())
         invocation.confirm(f"Delete all records of {place}{conditions}?")
-        key = invocation.idempotency_key
-        keys = dict(zip(queues, (key, key and f"{key}.2"), strict=False))
-        count = sum(client.delete_history(it, idempotency_key=keys[it], **selection) for it in keys)
+        count = client.delete_history(**selection, idempotency_key=invocation.idempotency_key)
         invocation.say(f"deleted {_counted(count)}")
+    if "path" in selection and not count:
+        _warn_if_unknown(invocation, client, selection["path"])
 
 
 def _counted(records: int) -> str:
     return "1 record" if records == 1 else f"{records} records"
 
 
-def _preview(
-    invocation: Invocation, client: "Client", queues: list[str], selection: dict[str, Any]
-) -> int:
+def _preview(invocation: Invocation, client: "Client", selection: dict[str, Any]) -> int:
     """Print the newest selected records, and return the number of all."""
-    pages = {queue: client.search_history(queue, **selection) for queue in queues}
-    records = [record for page in pages.values() for record in page.records]
-    invocation.printer.rows(_RECORDS, records, footer=False)
-    count, progress = len(records), Progress(invocation)
-    for queue in queues:
-        page = pages[queue]
-        while page.next:
-            progress.update(f"{count:,} records counted so far")
-            page = client.search_history(
-                queue, **selection, limit=_COUNTED_RECORDS, cursor=page.next
-            )
-            count += len(page.records)
-        say_what_is_missing(invocation, page)
+    page = client.search_history(**selection)
+    invocation.printer.rows(_RECORDS, page.records, footer=False)
+    count, progress = len(page.records), Progress(invocation)
+    while page.next:
+        progress.update(f"{count:,} records counted so far")
+        page = client.search_history(**selection, limit=_COUNTED_RECORDS, cursor=page.next)
+        count += len(page.records)
+    say_what_is_missing(invocation, page)
     return count
 
 

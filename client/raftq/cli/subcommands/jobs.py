@@ -18,12 +18,12 @@ from raftq.cli.job_search import (
     filter_options,
     find_jobs,
     functions_under,
+    given,
     is_function,
+    is_listed,
     served_functions,
-    spelled_path,
 )
 from raftq.cli.suggestions import warn_if_unknown_path
-from raftq.wire.names import SCHEDULES_SUFFIX
 from raftq.wire.sizes import LISTED_BYTES
 
 if TYPE_CHECKING:
@@ -44,12 +44,6 @@ if TYPE_CHECKING:
 )
 @click.argument("path", default="")
 @filter_options([*ACTIVE_STATES, *FINAL_STATES])
-@click.option(
-    "--err",
-    default="",
-    metavar="TEXT",
-    help="Only jobs with this text in their last error. Searches the failed jobs, unless you give a state or --text.",
-)
 @click.option(
     "--text",
     default="",
@@ -89,11 +83,11 @@ def command(
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs that match a filter.
 
-    PATH is the path of an app or of a function. Without filters and --by-function, any queue name prefix works, and a
-    function without jobs is shown while a worker serves its queue.
+    PATH is the path of an app or of a function. Without filters and --by-function, a function without jobs is shown while
+    a worker serves its queue. --err, --error and --origin search the failed jobs, unless you give a state or --text.
     """
-    filters = {name: filters[name] for name in ("state", "group", "err", "text") if filters[name]}
-    if "err" in filters and "text" not in filters:
+    filters = given(filters)
+    if filters.keys() & {"err", "error", "origin"} and "text" not in filters:
         filters = {"state": "failed"} | filters
     if by_group and (filters.keys() - {"group"} or by_function):
         raise click.UsageError(
@@ -137,7 +131,6 @@ def _list_jobs(
 def _matching(
     invocation: Invocation, client: "Client", path: str, **selection: Any
 ) -> Iterator["Task"]:
-    path = spelled_path(client, path)
     return find_jobs(invocation, client, path=path, max_value_bytes=LISTED_BYTES, **selection)
 
 
@@ -159,13 +152,11 @@ def _list_groups(
     """Print the largest groups of the functions under ``path``. A function without jobs can still have paused groups."""
     from raftq.cli.columns import GROUPS
     from raftq.wire.groups import MAX_GROUPS
-    from raftq.wire.jobs import is_under
+    from raftq.wire.jobs import is_under, path_name
 
-    path = spelled_path(client, path)
-    idle = [name for name in served_functions(client) if is_under(name, path) and is_function(name)]
-    queues = dict.fromkeys(
-        [*functions_under(client, path), *idle, *([path] if is_function(path) else [])]
-    )
+    idle = [name for name in served_functions(client) if is_under(name, path)]
+    named = filter(is_function, [path_name(path)])
+    queues = dict.fromkeys([*functions_under(client, path), *idle, *named])
     groups = [
         it
         for queue in queues
@@ -202,19 +193,12 @@ def _count_by_function(
 def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     """Print a row for each function under ``path`` that has jobs or a worker."""
     from raftq.cli.columns import JOB_COUNTS
-    from raftq.wire.jobs import JobCounts
+    from raftq.wire.jobs import JobCounts, is_under
 
-    prefixes = [path] if path else []
-    if path and not path.startswith("/"):
-        prefixes.append(f"/{path}")  # app paths begin with a slash, which users often omit
-    served = [name for name in served_functions(client) if name.startswith(tuple(prefixes) or "")]
+    served = [name for name in served_functions(client) if not path or is_under(name, path)]
     rows = {name: JobCounts(name=name) for name in served}
-    rows |= {row.name: row for row in client.job_counts(prefix=prefixes, limit=MAX_QUEUES)}
-    # Without a path, hide the queues whose names cannot be those of functions.
-    names = [
-        name for name in rows if is_function(name) or (path and not name.endswith(SCHEDULES_SUFFIX))
-    ]
-    counts = [rows[name] for name in sorted(names)]
+    rows |= {row.name: row for row in client.job_counts(path, limit=MAX_QUEUES)}
+    counts = [rows[name] for name in sorted(rows) if is_listed(name, path)]
     if path and not counts:
         warn_if_unknown_path(invocation, client, path)
     invocation.printer.rows(JOB_COUNTS, counts)

@@ -25,7 +25,7 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION, INHERIT, RETENTION
-from raftq.cli.suggestions import known_pattern, warn_if_unknown_queue, warn_if_unmatched
+from raftq.cli.suggestions import warn_if_unknown_path, warn_if_unmatched
 from raftq.wire.durations import duration_ms, format_duration
 from raftq.wire.queue_settings import SETTINGS, Changes, Setting, Settings, fields_of
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from raftq import Client
 
-_PATTERN_HELP = "PATTERN is a queue name, or a prefix followed by *: 'mail/*'."
+_PATTERN_HELP = "PATTERN is a queue name, or a prefix followed by *: 'mail/*'. With --group, it is a path: /shop."
 _CAN_BE_OFF: Final = {setting.keyword for setting in SETTINGS if setting.kind == "retention"}
 
 
@@ -137,28 +137,22 @@ def change(
         _configure(invocation, client, kept, changes)  # with --clear, ``changes`` is empty
 
 
-def _change_plan(invocation: Invocation, queue: str, group: str, changes: dict[str, Any]) -> None:
+def _change_plan(invocation: Invocation, path: str, group: str, changes: dict[str, Any]) -> None:
     if changes.keys() - {"max_running", "rate"}:
         raise click.UsageError("With --group, give only --max-running, --rate or --clear.")
     with invocation.client() as client:
-        queue = _group_pattern(invocation, client, queue, group, removes=not any(changes.values()))
+        _warn_about_typos(invocation, client, path, group)
         if not invocation.dry_run:
-            client.configure_group(
-                queue, group, **changes, idempotency_key=invocation.idempotency_key
-            )
+            key = invocation.idempotency_key
+            client.configure_group(path, group, **changes, idempotency_key=key)
             if not changes:  # as --clear also ends the pause of a queue
-                key = _derive_key(invocation.idempotency_key, queue)
-                client.resume_group(queue, group, idempotency_key=key)
-    limits = [
-        f"{name} {value}" if value else f"the queue's {name}_per_group"
-        for name, value in changes.items()
-    ]
-    _report_group(
-        invocation,
-        queue,
-        group,
-        f"set to {' and '.join(limits)}" if limits else "without a plan or a pause",
-    )
+                client.resume_group(path, group, idempotency_key=_derive_key(key, path))
+        limits = [
+            f"{name} {it}" if it else f"the queue's {name}_per_group"
+            for name, it in changes.items()
+        ]
+        state = f"set to {' and '.join(limits)}" if limits else "without a plan or a pause"
+        _report_group(invocation, path, group, state)
 
 
 def _removes(keyword: str, value: object) -> bool:
@@ -203,7 +197,7 @@ def pause(
     if duration == 0:
         raise click.UsageError("--for: give a duration above 0, or leave it out.")
     with invocation.client() as client:
-        pattern = _group_pattern(invocation, client, pattern, group, removes=False)
+        _warn_about_typos(invocation, client, pattern, group)
         if not invocation.dry_run:
             key = invocation.idempotency_key
             client.pause_group(
@@ -234,41 +228,26 @@ def resume(invocation: Invocation, pattern: str, group: str | None) -> None:
         _set_paused(invocation, pattern, "resume", paused=False)
         return
     with invocation.client() as client:
-        pattern = _group_pattern(invocation, client, pattern, group, removes=True)
+        _warn_about_typos(invocation, client, pattern, group)
         if not invocation.dry_run:
             client.resume_group(pattern, group, idempotency_key=invocation.idempotency_key)
         _report_group(invocation, pattern, group, "resumed")
 
 
-def _group_pattern(
-    invocation: Invocation, client: "Client", path: str, group: str, *, removes: bool
-) -> str:
-    """Return the queue that ``path`` names, or the pattern for an app's functions. Warn about likely typos."""
+def _warn_about_typos(invocation: Invocation, client: "Client", path: str, group: str) -> None:
     from raftq.errors import PermissionDenied
     from raftq.wire.groups import MAX_GROUPS
 
-    if path.endswith("*"):
-        return path
-    names: set[str] | None = None
     with suppress(PermissionDenied):  # a token for /shop/* may not read /shop
         names = {it.name for it in client.groups(path, limit=MAX_GROUPS)}
-    if names:
-        if group not in names and len(names) < MAX_GROUPS:
+        if not names:
+            warn_if_unknown_path(invocation, client, path)
+        elif group not in names and len(names) < MAX_GROUPS:
             invocation.say(f"{path} has no waiting or running tasks of the group {group!r}")
-        return path
-    if pattern := known_pattern(client, path):
-        return pattern
-    if names is not None:
-        warn_if_unknown_queue(invocation, client, path)
-    if removes:  # the queue has nothing to remove, but idle queues below it may
-        with suppress(PermissionDenied):
-            client.groups(below := f"{path.rstrip('/')}/*", limit=1)
-            return below
-    return path
 
 
-def _report_group(invocation: Invocation, queue: str, group: str, state: str) -> None:
-    subject = f"the group {group!r} of {queue}"
+def _report_group(invocation: Invocation, path: str, group: str, state: str) -> None:
+    subject = f"the group {group!r} of {path}"
     invocation.say(
         f"dry run, nothing was changed: {subject} would be {state}"
         if invocation.dry_run

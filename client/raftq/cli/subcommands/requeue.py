@@ -1,25 +1,17 @@
 """``raftq requeue``: move failed tasks back to the queues in which they failed."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import NOTHING, OK, USAGE
-from raftq.cli.invocation import (
-    Invocation,
-    claimant_option,
-    connection_options,
-    dry_run_option,
-    error_filter_options,
-)
-from raftq.cli.job_search import filter_options, functions_under, spelled_path
+from raftq.cli.invocation import Invocation, claimant_option, connection_options, dry_run_option
+from raftq.cli.job_search import filter_options, functions_under, given
 from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.client.async_client import ErrorFilter
-    from raftq.wire.jobs import StateFilter
 
 
 @click.command(
@@ -32,31 +24,22 @@ if TYPE_CHECKING:
         "raftq requeue emails/err --all --to emails/slow",
     ),
 )
-@click.argument("args", nargs=-1, required=True, metavar="ID... | QUEUE")
-@click.option("--all", "everything", is_flag=True, help="All tasks that have failed in QUEUE.")
+@click.argument("args", nargs=-1, required=True, metavar="ID... | PATH")
+@click.option("--all", "everything", is_flag=True, help="All tasks that have failed in PATH.")
 @filter_options(["failed", "retrying"])
-@error_filter_options
 @click.option("--to", default="", metavar="QUEUE", help="Move them to this queue instead.")
 @dry_run_option
 @claimant_option
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation,
-    args: tuple[str, ...],
-    errors: "ErrorFilter",
-    to: str,
-    *,
-    everything: bool,
-    state: "StateFilter | None",
-    group: str | None,
+    invocation: Invocation, /, args: tuple[str, ...], to: str, *, everything: bool, **filters: Any
 ) -> int:
     """Move failed tasks back to the queues in which they failed. They keep their ids.
 
     Their failure counts are reset to 0. An id can also be a scheduled, finished or cancelled job.
-    QUEUE is a dead-letter queue, or
-    the path of an app or function; its claimed tasks are skipped. With a path, jobs that are waiting for a retry also
-    run immediately. A workflow resumes at its failed step; if that is not possible, use raftq fork.
+    PATH is an app, a function or a dead-letter queue. Its claimed tasks are skipped, and its jobs that are waiting for a
+    retry also run immediately. A workflow resumes at its failed step; if that is not possible, use raftq fork.
     """
     from msgspec import UNSET
 
@@ -64,15 +47,13 @@ def command(
     from raftq.client.async_client import skipped_workflows
     from raftq.wire.jobs import RequeueRequest
 
-    by_queue = everything or state or group or errors.substring or errors.short_error
-    if by_queue and len(args) > 1:
-        raise click.UsageError("Name one queue with --all or a filter.")
-    tally, request = Tally(), RequeueRequest(to=to or UNSET, dry_run=invocation.dry_run)
+    by_path = (filters := given(filters)) or everything
+    if by_path and len(args) > 1:
+        raise click.UsageError("Name one path with --all or a filter.")
+    tally, request = Tally(), RequeueRequest(to=to or UNSET, dry_run=invocation.dry_run, **filters)
     with invocation.client() as client:
-        if by_queue:
-            request.path = spelled_path(client, args[0])
-            request.err, request.error = errors
-            request.state, request.group = state or "", group or UNSET
+        if by_path:
+            request.path = args[0]
         else:
             request.ids = list(args)
             _reject_queue_name(client, args[0])
@@ -80,9 +61,9 @@ def command(
         tally.run(invocation, client, request)
         if not tally.outcomes:
             warn_if_unknown_path(invocation, client, args[0])
-    if by_queue and tally.outcomes["refused"] == tally.needs_fork:
-        if tally.needs_fork and not group:  # the advised command would fork those of all groups
-            invocation.say(skipped_workflows(tally.needs_fork, request.path, errors))
+    if by_path and tally.outcomes["refused"] == tally.needs_fork:
+        if tally.needs_fork:
+            invocation.say(skipped_workflows(tally.needs_fork, request))
         return OK if tally.outcomes["requeued"] else NOTHING
     if tally.outcomes["refused"] or tally.outcomes["unchanged"]:
         return USAGE
@@ -105,7 +86,7 @@ def _announce_steps(invocation: Invocation, client: "Client", ids: tuple[str, ..
 
 def _reject_queue_name(client: "Client", name: str) -> None:
     """Raise a usage error with a hint if ``name`` names a queue or an app instead of a task."""
-    if client.queues(exact=name) or functions_under(client, name):
+    if functions_under(client, name):
         raise click.UsageError(
             f"{name} is a queue or an app, not a task. Add --all, or --err TEXT: raftq requeue {name} --all"
         )

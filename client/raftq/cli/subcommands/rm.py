@@ -1,7 +1,7 @@
 """``raftq rm``: delete tasks by id, or all tasks of a queue or a group."""
 
 import shlex
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,17 +11,15 @@ from raftq.cli.invocation import (
     Invocation,
     claimant_option,
     connection_options,
-    error_filter_options,
     mutation_options,
     yes_option,
 )
-from raftq.cli.job_search import group_option, refuse_workflows, spelled_path
+from raftq.cli.job_search import filter_options, given, refuse_workflows
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.targets import TARGET_HELP
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.client.async_client import ErrorFilter
     from raftq.wire.jobs import BulkReply, DeleteTasksRequest
 
 
@@ -39,8 +37,7 @@ if TYPE_CHECKING:
 @click.argument("args", nargs=-1, metavar="[TARGET... | PATH]")
 @click.option("--queue", metavar="QUEUE", help="Delete every task of this queue.")
 @click.option("--force", is_flag=True, help="Also delete workflows, without their compensations.")
-@group_option
-@error_filter_options
+@filter_options()
 @claimant_option
 @yes_option
 @mutation_options
@@ -48,12 +45,12 @@ if TYPE_CHECKING:
 @click.pass_obj
 def command(
     invocation: Invocation,
+    /,
     args: tuple[str, ...],
     queue: str | None,
-    errors: "ErrorFilter",
     *,
-    group: str | None,
     force: bool,
+    **filters: Any,
 ) -> int:
     """Delete tasks. Tasks that another client has claimed are refused, and so are workflows that have started and not ended.
 
@@ -68,20 +65,22 @@ def command(
     from raftq.model.tasks import Delete
     from raftq.wire.jobs import DeleteTasksRequest
 
+    group, filters = filters["group"], given(filters)
     if group and (len(args) + bool(queue) != 1 or "" in args):
         raise click.UsageError("Name one app, function or --queue with --group.")
     if bool(args) == bool(queue):
         raise click.UsageError("Name tasks, or a queue with --queue.")
-    if (errors.substring or errors.short_error) and not (queue or group):
-        raise click.UsageError("--err and --error choose among the tasks of a --queue or --group.")
+    if filters and not (queue or group):
+        raise click.UsageError(
+            "--err and other filters choose among the tasks of a --queue or --group."
+        )
     if (queue or group) and invocation.idempotency_key:
         option = "--queue" if queue else "--group"
         raise click.UsageError(f"{option} deletes in many requests: leave out --idempotency-key.")
     with invocation.client() as client:
-        err, error = errors
-        request = DeleteTasksRequest(queue=queue or "", err=err, error=error, force=force)
+        request = DeleteTasksRequest(queue=queue or "", force=force, **filters)
         if group:
-            request.group, request.path = group, spelled_path(client, args[0]) if args else ""
+            request.path = args[0] if args else ""
             return _purge_group(invocation, client, request)
         if queue:
             if not force:
@@ -154,7 +153,7 @@ def _purge_queue(invocation: Invocation, client: "Client", request: "DeleteTasks
         request.before = client.time()
         stats = client.queues(exact=[queue], limit=1)
         unclaimed_count = stats[0].tasks - stats[0].claimed if stats else 0
-        if unclaimed_count and (request.err or request.error):  # a filter needs a scan
+        if unclaimed_count and request.filters():  # a filter needs a scan
             return run_bulk(invocation, client, replace(request, dry_run=True)).count
         return unclaimed_count
 

@@ -7,6 +7,7 @@ Any worker can stop its queue in this way, so the effect is bounded: a snooze la
 operator can end it. If the table has no room, only the task is delayed, because a refusal would cost the worker its commit.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from raftq.wire.names import MAX_SNOOZE_MS, role_of, work_queue_of
@@ -14,6 +15,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED
 from raftq_cluster.core.outcomes import Done, Outcome, Pause, Refused, store_full
 from raftq_cluster.core.patterns import expanded
+from raftq_cluster.core.permissions import ADMIN, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.pauses import MAX_PREFIX_PAUSES
 from raftq_cluster.core.tables.queue import Task
@@ -28,12 +30,16 @@ _NO_RELEASE: Final = Refused(
 def pause_group(state: State, operation: op.PauseGroup) -> Outcome:
     """Pause a group, replacing its earlier pause. Or resume it, which ends its snooze too.
 
-    A pattern is not stored. It stands for the queues that it matches now, so a claim looks up only its own queue.
+    A path is not stored. It stands for the queues that it selects now, so a claim looks up only its own queue.
     """
-    _, _, queue, group, is_paused, ms, reason, claimant = operation
+    operation = op.PauseGroup(*operation)
+    _, _, queue, group, is_paused, ms, reason, claimant, is_path = operation
     if is_paused:
+        if not is_path and is_app(state, queue):
+            return Refused("invalid", f"{queue} is an app: give it as path, not as queue")
         until = state.now_ms + ms if ms else 0
-        new = [Pause(name, group, False, until, reason) for name in _work_queues(state, queue)]
+        names = selected(operation, _work_queues(state, queue) if is_path else ())
+        new = [Pause(name, group, False, until, reason) for name in names]
         if not new:
             return Refused("invalid", f"no function or queue matches {queue}")
         if not state.pauses.has_room_for_all(new):
@@ -41,21 +47,36 @@ def pause_group(state: State, operation: op.PauseGroup) -> Outcome:
         for pause in new:
             state.add_pause(pause)
     else:
-        for name in expanded(queue, state.pauses.by_queue):
+        for name in selected(operation, state.pauses.by_queue):
             while (old := state.pauses.blocking(name, group)) is not None:
                 state.remove_pause(old)
     state.events.append((CONFIGURED, queue, "", 0, claimant))  # no task id and version
     return _DONE
 
 
-def _work_queues(state: State, pattern: str) -> list[str]:
-    """Return the queue that a pattern names, or else the matching ones that have a function record or tasks."""
-    if not pattern.endswith("*"):
-        return [pattern]
-    names = set(map(work_queue_of, state.queues.matching([pattern[:-1]], ())))
-    return [
-        it for it in expanded(pattern, names.union(state.docs.functions)) if role_of(it) == "work"
-    ]
+def selected(operation: op.PauseGroup | op.ConfigureGroup, known: Iterable[str]) -> list[str]:
+    """Return an operation's queue; for a path, the known queues at or below it that its token may change, sorted."""
+    if not operation.is_path:
+        return [operation.queue]
+    below, grants = operation.queue.removesuffix("/*") + "/", op.header_of(operation).grants
+    names = [name for name in known if f"{name}/".startswith(below)]
+    return sorted([name for name in names if grants is None or allows(grants, ADMIN, name)])
+
+
+def is_app(state: State, name: str) -> bool:
+    """Return whether workers have declared functions below a name, which is no queue itself."""
+    functions, below = state.docs.functions, f"{name}/"
+    is_queue = name in functions or name in state.queues
+    return not is_queue and any(it.startswith(below) for it in functions)
+
+
+def _work_queues(state: State, path: str) -> set[str]:
+    """Return the work queues that a path may select. Without ``/*``, it can name one that does not exist yet."""
+    name = path.removesuffix("/*")
+    with_tasks = map(work_queue_of, state.queues.matching([f"{name}/"], [name]))
+    declared = [it for it in state.docs.functions if it.startswith(name)]
+    known = {it for it in (*with_tasks, *declared) if role_of(it) == "work"}
+    return known | {name} if name == path and not is_app(state, name) else known
 
 
 def snooze_refusal(state: State, operation: op.Modify) -> Refused | None:

@@ -4,11 +4,11 @@ import { parseError } from './format.js'
 
 export const MAX_GROUPS = 1000
 
-// prefix: of queue names. retried: list retrying tasks instead of dead-lettered ones. A group without an error message
+// path: '' for all. retried: list retrying tasks instead of dead-lettered ones. A group without an error message
 // cannot be selected, because an empty filter would match its entire dead-letter queue.
 // group: count only the tasks of this tenant. Each result names it, so that an action on the result affects no other.
-export async function failures(prefix, retried, group) {
-  const response = await read('/v1/failures', { prefix, retried, group, limit: MAX_GROUPS })
+export async function failures(path, retried, group) {
+  const response = await read('/v1/failures', { path, retried, group, limit: MAX_GROUPS })
   return response.failures.map(({ origin, queue, ...failure }) => ({
     ...failure, group, queue: failure.error ? queue : '', origin: retried ? queue : origin,
   }))

@@ -16,7 +16,7 @@ const COLUMNS = [[`Ended (${zone()})`], ['Job'], ['State'], ['Arguments', 'wide'
 const DEFAULT_RETENTION = 7 * 24 * HOUR // of functions without a setting
 const STATES = ['finished', 'failed', 'cancelled']
 const PERIODS = ['Last 1h', 'Last 24h', 'Last 3d', 'Last 7d']
-const FIELDS = ['text', 'queue', 'group', 'key', 'state', 'since', 'until']
+const FIELDS = ['text', 'path', 'group', 'key', 'state', 'since', 'until']
 
 // A time in the URL is local, as a datetime-local field has it. -> ms, or undefined
 const timeOf = (text) => new Date(text).getTime() || undefined
@@ -35,13 +35,13 @@ const row = (record) => html`
     <td class="n wide">${durationOf(record)}</td>
   </tr>`
 
-const form = (filters, patterns) => html`
+const form = (filters, paths) => html`
   <form class="filters history-search" role="search">
     <label class="field text">Text in arguments, results or errors
       <input type="text" name="text" value="${filters.text}" placeholder="ada@example.org"></label>
-    <label class="field">Function
-      <input type="text" name="queue" value="${filters.queue}" list="recorded" placeholder="all"></label>
-    <datalist id="recorded">${patterns.map((pattern) => html`<option value="${pattern}"></option>`)}</datalist>
+    <label class="field">App or function
+      <input type="text" name="path" value="${filters.path}" list="recorded" placeholder="all"></label>
+    <datalist id="recorded">${paths.map((path) => html`<option value="${path}"></option>`)}</datalist>
     <label class="field">Group<input type="text" name="group" value="${filters.group}" maxlength="64" placeholder="all"></label>
     <label class="field">Key<input type="text" name="key" value="${filters.key}"></label>
     <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
@@ -53,20 +53,9 @@ const form = (filters, patterns) => html`
 
 const FLAGS = { text: '--text', group: '--group', key: '--task-key', state: '--state', since: '--since', until: '--until' }
 
-const commandOf = (filters) => line('raftq history', filters.queue ? [filters.queue] : [],
+const commandOf = (filters) => line('raftq history', filters.path ? [filters.path] : [],
   Object.entries(FLAGS).filter(([name]) => filters[name])
     .map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
-
-// As in `raftq history --group`, a path without records of its own stands for the functions below it.
-async function queueOrApp(path) {
-  if (!path || path.endsWith('*')) return path
-  try {
-    if ((await get('/v1/history/stats', { queue: path, hours: 24 })).periods.length) return path
-  } catch (error) {
-    if (error.code !== 'forbidden') throw error
-  }
-  return `${path.replace(/\/$/, '')}/*`
-}
 
 class History extends Page {
   filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name)).map((name) => [name, this.params.get(name)]))
@@ -90,7 +79,6 @@ class History extends Page {
   async load() {
     // A text search can examine millions of records, so events do not repeat it.
     if (this.filters.text && this.data && !this.isCached) return this.data
-    const queue = this.group ? await queueOrApp(this.filters.queue) : this.filters.queue
     const [since, until] = [timeOf(this.filters.since), timeOf(this.filters.until)]
     const recorded = (await read('/v1/settings')).settings.filter(({ history_ms: ms }) => ms)
     const retention = Math.max(DEFAULT_RETENTION, ...recorded.map(({ history_ms: ms }) => ms))
@@ -98,26 +86,27 @@ class History extends Page {
     const hasCharts = !this.filters.text && !this.filters.key && !this.group
     const key = this.filters.key ?? this.filters.text
     const [page, charts, byKey] = await Promise.all([
-      searchHistory({ ...this.filters, queue, since, until, cursor: this.cursor }, MAX_ROWS),
-      hasCharts && this.loadCharts(queue, since ?? now() - retention, until ?? now()),
+      searchHistory({ ...this.filters, since, until, cursor: this.cursor }, MAX_ROWS),
+      hasCharts && this.loadCharts(this.filters.path, since ?? now() - retention, until ?? now()),
       key ? workflowsByKey(key, MAX_ROWS) : [],
     ])
-    const patterns = new Set([...recorded.map(({ pattern }) => pattern), ...page.records.map((record) => record.queue)])
+    const configured = recorded.map(({ pattern }) => pattern.replace(/\/\*$/, '')).filter((path) => path && !path.endsWith('*'))
+    const paths = new Set([...configured, ...page.records.map((record) => record.queue)])
     const live = byKey.filter(({ ended, group }) => !ended && (!this.group || group === this.group))
-    return { ...page, charts, patterns: [...patterns], live }
+    return { ...page, charts, paths: [...paths], live }
   }
 
   // Chooses the period by the time that has records, so that a young history still has fine bars.
-  async loadCharts(queue, since, until) {
+  async loadCharts(path, since, until) {
     const load = async (hours) =>
-      (await get('/v1/history/stats', { queue, since: Math.max(0, since), hours })).periods.filter(({ at }) => at < until)
+      (await get('/v1/history/stats', { path, since: Math.max(0, since), hours })).periods.filter(({ at }) => at < until)
     const coarse = hoursFor(until - since)
     const periods = await load(coarse)
     const hours = Math.min(coarse, hoursFor(until - (periods[0]?.at ?? since)))
     return { periods: hours === coarse ? periods : await load(hours), hours, until }
   }
 
-  view({ records, next, gaps, charts, patterns, live }) {
+  view({ records, next, gaps, charts, paths, live }) {
     const isFiltered = Object.keys(this.filters).length > 0
     const found = `${exact(records.length)}${next ? '+' : ''} ${records.length === 1 && !next ? 'job' : 'jobs'}`
     return html`
@@ -127,7 +116,7 @@ class History extends Page {
           <a href="workflows.html">Workflows</a>.`,
         actions: segmented('selectPeriod', 'Period', PERIODS, this.params.get('period')),
       })}
-      ${form(this.filters, patterns)}
+      ${form(this.filters, paths)}
       <div>${gapNotices(gaps)}${charts && historyCharts(charts.periods, charts.hours, charts.until)}
         ${live.length > 0 && section('Workflows in progress with this key', '', workflowTable(live))}</div>
       ${records.length ? table('records', COLUMNS, records.map(row)) : !live.length && this.nothing(isFiltered, next)}

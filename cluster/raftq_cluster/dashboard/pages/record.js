@@ -67,7 +67,7 @@ const relatedFacts = (record, others) => ({
 })
 
 const jobDetails = (record, others) => details({
-  Function: html`<a href="${historyPage({ queue: record.queue })}">${queueName(record.queue)}</a>`,
+  Function: html`<a href="${historyPage({ path: record.queue })}">${queueName(record.queue)}</a>`,
   Key: record.key && html`<a href="${historyPage({ key: record.key })}">${record.key}</a>`,
   Parent: record.parent && html`<a class="id" href="${taskPage(record.parent)}">${record.parent}</a>`,
   Group: record.group,
@@ -113,7 +113,7 @@ class Record extends Page {
     return html`
       ${pageHeader({
         breadcrumb: record.is_workflow ? workflowBreadcrumb(record.queue) : html`<a href="${historyPage({})}">History</a><span>/</span>
-          <a href="${historyPage({ queue: record.queue })}">${record.queue}</a>`,
+          <a href="${historyPage({ path: record.queue })}">${record.queue}</a>`,
         title: html`${functionOf(record)} <span class="id">${(record.is_workflow && record.key) || record.id}</span>`,
         message: summary(record),
         actions: button('rerun', 'Rerun', { key: 'r', requires: `insert:${record.queue}` }),

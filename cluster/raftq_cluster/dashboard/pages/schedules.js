@@ -67,7 +67,7 @@ const row = (each) => {
     </td>
     <td class="wide">${expressionOf(schedule)}${!isInterval(schedule) && html`<p class="note">${schedule.timezone}</p>`}</td>
     <td class="wide">${records.length > 0 && html`
-      <a class="above block" href="${historyPage({ queue: schedule.queue, group: task.group })}"
+      <a class="above block" href="${historyPage({ path: schedule.queue, group: task.group })}"
         aria-label="Last runs of ${schedule.name}: ${records.map((each) => each.state).join(', ')}">${runs(records)}</a>`}</td>
     <td class="wide fill">${lastRun(each)}</td>
     <td class="n">${schedule.isPaused ? state('paused') : html`${task.at > now() ? `in ${formatDuration(task.at - now())}` : 'due now'}

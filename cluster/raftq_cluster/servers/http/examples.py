@@ -450,7 +450,7 @@ EXAMPLES: Final[dict[str, Example]] = {
             ]
         },
     ),
-    "failures": Example({"prefix": ["/mail/"]}, {"failures": [_FAILURE]}),
+    "failures": Example({"path": "/mail"}, {"failures": [_FAILURE]}),
     "failure": Example(
         {"queue": "/mail/out", "error": "no such mailbox"},
         {
@@ -553,7 +553,7 @@ EXAMPLES: Final[dict[str, Example]] = {
     "pause_group": Example(
         {"queue": "/mail/out", "group": "acme", "duration_ms": 600_000, "reason": "maintenance"}, {}
     ),
-    "resume_group": Example({"queue": "/mail/out", "group": "acme"}, {}),
+    "resume_group": Example({"path": "/mail/out", "group": "acme"}, {}),
     "configure": Example(
         {"pattern": "/mail/*", "order": "fifo", "paused": False, "max_lease_ms": 600_000}, {}
     ),

@@ -137,7 +137,7 @@ async def task_problems(
     and errors that another problem reports.
     """
     # Each ``Failure`` of the results counts the tasks that are in one queue with one error.
-    query = Failures(prefixes=(), limit=MAX_FAILURES)
+    query = Failures(patterns=(), limit=MAX_FAILURES)
     dead_lettered = (await service.read(query, stale=True)).value
     retried = (await service.read(query._replace(retried=True), stale=True)).value
     statistics = service.events().statistics()

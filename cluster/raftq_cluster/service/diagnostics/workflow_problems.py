@@ -79,7 +79,7 @@ async def workflow_problems(
     """
     # The client's permissions select the errors. It need not be able to read a workflow's children.
     node = service.with_permissions(READ, EVERYWHERE)
-    query = Failures(prefixes=(), limit=MAX_ERRORS, retried=True)
+    query = Failures(patterns=(), limit=MAX_ERRORS, retried=True)
     problems, explained = [], set()
     for queue, rows in _by_queue(await _read(service, query)).items():
         if not only or queue in only:

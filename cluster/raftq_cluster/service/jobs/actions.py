@@ -367,19 +367,9 @@ def _check(request: api.ActionRequest) -> None:
         check_queue(request.queue, "queue")
     if request.key and (request.ids or not request.queue):
         raise Refusal("invalid", "key needs queue, and cannot be combined with ids", field="key")
-    has_filter = (
-        request.path
-        or request.state
-        or request.group
-        or request.err
-        or request.error
-        or request.origin
-        or request.cursor
-    )
+    has_filter = request.path or request.state or request.cursor or request.filters()
     if (request.ids or request.key) and has_filter:
-        detail = (
-            "ids and key cannot be combined with path, state, group, err, error, origin or cursor"
-        )
+        detail = "ids and key cannot be combined with path, state, a filter or cursor"
         raise Refusal("invalid", detail, field="ids")
     if not (request.ids or request.queue or request.path):
         raise Refusal("invalid", "ids, queue or path must be given", field="ids")

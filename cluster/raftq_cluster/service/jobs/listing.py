@@ -18,6 +18,7 @@ from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_group, check_queue
 from raftq_cluster.service.protocol.jobs import data_bytes
@@ -78,8 +79,8 @@ def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
 
 def filter_of(document: wire.TaskFilter, text: str = "") -> TaskFilter:
     """Return a request's filter for a listing. Raises ``Refusal``."""
-    check_group(group := document.group or "")
-    return TaskFilter(group, document.err, document.error, document.origin, text)
+    check_group(document.group or "")
+    return TaskFilter(**document.filters(), text=text)
 
 
 class Listing:
@@ -160,8 +161,9 @@ class Listing:
         queues = await self._queues()
         with_failures: set[str] = set()  # a dead-letter queue can have any name
         if any("failed" in states for states in passes):
-            prefix = self._selection.queue or self._selection.path.rstrip("/")
-            request = FailuresRequest(prefix=[prefix] if prefix else [], limit=_MAX_FAILURES)
+            name = self._selection.queue  # which need not be a valid path
+            path = self._selection.path or ("" if "*" in name else name)
+            request = FailuresRequest(path=path, limit=_MAX_FAILURES)
             # A policy agent does not decide about failures, and the names only choose among the client's queues.
             reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
             _, reply = await self._call(reader, "failures", request)
@@ -189,15 +191,18 @@ class Listing:
 
 async def queues_under(call: Call, client: ServiceApi, path: str) -> tuple[int, list[Queue]]:
     """Return the log index and the readable queues at or below a path, by name; for "", those of all functions."""
-    prefix = path.rstrip("/") or path
-    request = QueuesRequest(prefix=[prefix] if prefix else [], limit=MAX_QUEUES)
-    index, reply = await call(client, "queues", request)
+    index, reply = await call(client, "queues", _queues_at(path, limit=MAX_QUEUES))
     if len(reply.queues) == MAX_QUEUES:
         detail = f"there are {MAX_QUEUES:,} queues or more: give a longer path"
         raise Refusal("too_large", detail, field="path")
     if path:
-        return index, [it for it in reply.queues if api.is_under(it.name, path)]
+        return index, reply.queues
     return index, [it for it in reply.queues if api.may_be_function(it.function or it.name)]
+
+
+def _queues_at(path: str, **fields: Any) -> QueuesRequest:
+    patterns = paths.patterns_of(path)
+    return QueuesRequest(exact=patterns[:-1], prefix=[it[:-1] for it in patterns[-1:]], **fields)
 
 
 def _states_in(queue: Queue, *, has_failures: bool) -> States:
@@ -232,13 +237,11 @@ async def job_counts(
     call: Call, client: ServiceApi, document: api.JobCountsRequest
 ) -> tuple[int, api.JobCountsReply]:
     """Return the counts of each function's queues as one item."""
-    request = QueuesRequest(
-        prefix=document.prefix,
-        exact=[name for function in document.exact for name in queues_of(function)],
-        sort=document.sort,
-        limit=document.limit,
-        consistency=document.consistency,
+    request = _queues_at(
+        document.path, sort=document.sort, limit=document.limit, consistency=document.consistency
     )
+    request.prefix += document.prefix
+    request.exact += [name for function in document.exact for name in queues_of(function)]
     index, reply = await call(client, "queues", request)
     functions: dict[str, api.JobCounts] = {}
 

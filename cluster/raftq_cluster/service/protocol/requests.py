@@ -28,6 +28,7 @@ from raftq_cluster.core.field_types import OptionalTuple, with_fields
 from raftq_cluster.core.request_header import HeaderTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.core.trimming import trimmed_operation
+from raftq_cluster.service import paths
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
     check_claimant,
@@ -287,41 +288,50 @@ def _check_settings(
             raise Refusal("invalid", INVALID_RATE_MESSAGE, field=field)
 
 
-def _check_group_request(document: ResumeGroupRequest) -> None:
-    check_queue(document.queue)
-    path = document.queue.removesuffix("*")
-    if path != document.queue and not (
-        path.endswith("/") and path.strip("/")
-    ):  # so it has one shard
-        raise Refusal("invalid", "a group's pattern must have the form APP/*", field="queue")
+def _queue_of_group(document: ResumeGroupRequest) -> str:
+    """Check a request about a group, and return its queue, or its path as ``NAME`` or ``NAME/*``."""
+    if bool(document.queue) == bool(document.path) or document.queue.endswith("*"):
+        raise Refusal("invalid", "give either a path or the name of one queue", field="path")
+    name = document.queue or paths.name_of(document.path)
+    if not name:  # the root spans shards
+        raise Refusal("invalid", "a group's path must name an app or a queue", field="path")
+    check_queue(name, "queue" if document.queue else "path")
     check_group(document.group)
     if document.claimant:
         check_claimant(document.claimant)
+    return f"{name}/*" if document.path.endswith("*") else name
 
 
 def configure_group_of(_service: Builder, document: ConfigureGroupRequest) -> op.ConfigureGroup:
     """Build a change of a group's plan. Raises as :func:`claim_of`."""
-    _check_group_request(document)
+    queue = _queue_of_group(document)
     _check_settings(document, op.PLAN_LIMITS)
     fields = tuple(document.only) or op.PLAN_LIMITS
     limits = none_if_unset(document.max_running), none_if_unset(document.rate)
-    if any(limits) and document.queue.endswith("*"):
+    if any(limits) and queue.endswith("*"):
         raise Refusal(
-            "invalid",
-            "a plan is for one function or queue, not for an app or a pattern",
-            field="queue",
+            "invalid", "a plan is for one function or queue, not for an app", field="path"
         )
+    is_path = bool(document.path) and not any(limits)
     operation = op.ConfigureGroup(
-        op.CONFIGURE_GROUP, (), document.queue, document.group, fields, *limits, document.claimant
+        op.CONFIGURE_GROUP, (), queue, document.group, fields, *limits, document.claimant, is_path
     )
     return _with_key(document.idempotency_key, operation)
 
 
 def pause_group_of(_service: Builder, document: ResumeGroupRequest) -> op.PauseGroup:
     """Build the operation that pauses or resumes a group. Raises as :func:`claim_of`."""
-    _check_group_request(document)
+    queue = _queue_of_group(document)
     operation = op.PauseGroup(
-        op.PAUSE_GROUP, (), document.queue, document.group, False, claimant=document.claimant
+        op.PAUSE_GROUP,
+        (),
+        queue,
+        document.group,
+        False,
+        0,
+        "",
+        document.claimant,
+        bool(document.path),
     )
     if isinstance(document, PauseGroupRequest):
         operation = operation._replace(

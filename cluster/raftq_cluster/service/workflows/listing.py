@@ -19,6 +19,7 @@ from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.handlers.workflow_list import listed_bytes
 from raftq_cluster.core.outcomes import StatusRow, TaskRow
+from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.jobs import ENDED_STATES
 from raftq_cluster.service.protocol.long_replies import compute
@@ -64,7 +65,7 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
 
 async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, WorkflowsReply]:
     """Return the log index and a page of the list. Raises ``Refusal``: ``forbidden``, or what a read raises."""
-    function = request.workflow
+    function, path = request.workflow, paths.name_of(request.path)
     if function and not await client.allows(permissions.READ, function):
         raise refusal_of(forbidden(permissions.READ, function))
     # The permission on a function includes its dead-letter and done queues.
@@ -79,7 +80,7 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
     if request.signal or request.state not in ("", *ENDED_STATES):
         return index, stored
     since = _parse(stored.next)[0] if stored.next else 0
-    history = (node if function else await _reader_of(client, request.path)).history()
+    history = (node if function else await _reader_of(client, path)).history()
     records, last, gaps = await history.workflows(request, since, before)
     if ids := tuple(record.id for record in records):
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
@@ -94,9 +95,9 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
 
 async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
     """Return a client for the history, which asks no policy agent, with what the agent grants on a function's path."""
-    if "*" in path or not (may_be_function(path) and await client.allows(permissions.READ, path)):
+    if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client
-    below = f"{path.rstrip('/')}/*"
+    below = f"{path}/*"
     patterns = [path, below] if await client.allows(permissions.READ, below) else [path]
     return client.with_permissions(permissions.READ, *patterns)
 

@@ -27,7 +27,9 @@ def taken(table: TaskTable) -> list[str]:
 
 
 def pause(group: str, ms: int = 0, queue: str = "/a", *, is_paused: bool = True) -> op.PauseGroup:
-    return op.PauseGroup(op.PAUSE_GROUP, (), queue, group, is_paused, ms, "upgrade")
+    return op.PauseGroup(
+        op.PAUSE_GROUP, (), queue, group, is_paused, ms, "upgrade", is_path="*" in queue
+    )
 
 
 def snooze(
@@ -163,7 +165,7 @@ def test_groups_of_queue_without_groups() -> None:
     assert table.ask(Groups("/b")) == []
 
 
-def test_pause_of_pattern_applies_to_all_work_queues_or_none(
+def test_pause_of_path_applies_to_all_work_queues_or_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pauses, "MAX_PREFIX_PAUSES", 3)
@@ -183,9 +185,9 @@ def test_pause_of_pattern_applies_to_all_work_queues_or_none(
     assert paused("x") == ["/ab/f"]
 
 
-def test_configure_group_removes_plans_that_match_pattern() -> None:
+def test_configure_group_removes_plans_below_path() -> None:
     table, plans = TaskTable(), [("/a/f", "x"), ("/a/g", "x"), ("/a/h", "y"), ("/ab/f", "x")]
     for queue, group in plans:
         table.do(op.ConfigureGroup(op.CONFIGURE_GROUP, (), queue, group, op.PLAN_LIMITS, 2, "1/s"))
-    table.do(op.ConfigureGroup(op.CONFIGURE_GROUP, (), "/a/*", "x", op.PLAN_LIMITS))
+    table.do(op.ConfigureGroup(op.CONFIGURE_GROUP, (), "/a", "x", op.PLAN_LIMITS, is_path=True))
     assert [it for it in plans if table.ask(Groups(it[0]))] == plans[2:]

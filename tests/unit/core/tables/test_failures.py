@@ -34,7 +34,7 @@ def test_failures_groups_errors_differing_only_in_ids() -> None:
     table.pass_ms(500)
     fail(table, "b", "Timeout: order B-99 took 12 s\nat line 2")
     fail(table, "c", "KeyError: 'address'")
-    first, second = table.ask(Failures(("/q",), 10))
+    first, second = table.ask(Failures(("/q*",), 10))
     assert first == Failure(
         ERRORS,
         "/q",
@@ -150,7 +150,7 @@ def test_failures_counts_retrying_tasks_separately() -> None:
         table.insert("/q", id_)
         held = table.claim_one("/q")
         table.change(held, arrival=op.DELAY, ms=60_000, attempt=1, err=err)
-    retried = Failures(("/q",), 10, retried=True)
+    retried = Failures(("/q*",), 10, retried=True)
     assert [(row.origin, row.error, row.tasks) for row in table.ask(retried)] == [
         ("", "status 503", 2),
         ("", "KeyError", 1),

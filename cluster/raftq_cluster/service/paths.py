@@ -1,0 +1,34 @@
+"""What the field ``path`` of a request selects. Pure.
+
+A path selects the queue with that name and all queues below it, by whole segments: ``/shop`` selects ``/shop/mail``, but
+not ``/shopping``. ``/shop/`` and ``/shop/*`` are the same path. A request acts on the queues that its token permits.
+
+The meaning depends on no state, so it is the same for each page, retry and shard. That is why a missing first slash is
+not added: ``shop`` is another queue than ``/shop``, and a deletion in one must never reach the other.
+"""
+
+from collections.abc import Iterable
+
+from raftq.wire.jobs import path_name
+from raftq_cluster.core.permissions import Grants, narrower
+from raftq_cluster.service.refusals import Refusal
+
+
+def name_of(path: str) -> str:
+    """Return the queue that a path itself names; "" for the root. Raises ``Refusal`` for a prefix such as ``/sh*``."""
+    if (name := path_name(path)).endswith("*"):
+        detail = "a path selects whole segments, so * can only follow its last slash, as in /shop/*"
+        raise Refusal("invalid", detail, field="path")
+    return name
+
+
+def patterns_of(path: str) -> list[str]:
+    """Return the patterns of the queues at and below a path; none for "". Raises as :func:`name_of`."""
+    name = name_of(path)
+    return [it for it in (name, f"{name}/*") if it] if path else []
+
+
+def permitted(patterns: Iterable[str], grants: Grants, permission: int) -> list[str]:
+    """Narrow patterns to the queues on which the grants give a permission. The result is sorted."""
+    granted = [pattern for pattern, bits in grants if bits & permission]
+    return sorted({narrower(one, other) for one in patterns for other in granted} - {""})
