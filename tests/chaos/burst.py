@@ -55,7 +55,7 @@ async def run_burst(url: str, jobs: int, result_bytes: int, lease_s: float) -> B
         for worker in workers:
             worker.stop()
         wrong = [await job.aresult() != f"{number}{text}" for number, job in enumerate(handles)]
-        await client.delete_tasks(f"{render.queue}/done/gc=0")
+        await client.delete_tasks(queue=f"{render.queue}/done/gc=0")
     return Burst(runs, sum(wrong), seconds)
 
 

@@ -167,7 +167,7 @@ class Round:
         self._sum_up()
         if not self.result.broken:  # the large values that rounds leave would fill the small disks
             async with raftq.AsyncClient(self._cluster.text_url(), timeout=FINISH_S) as client:
-                await client.delete_tasks(self._load.prefix + LIMITED)
+                await client.delete_tasks(queue=self._load.prefix + LIMITED)
 
     async def _end(self, strikes: Sequence[asyncio.Task[None]]) -> None:
         """Faults come to their end, as they do once everything is healed."""

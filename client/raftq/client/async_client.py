@@ -1276,11 +1276,11 @@ class AsyncClient:
             request.cursor = reply.next
 
     async def delete_tasks(
-        self, queue: str = "", *, path: str = "", force: bool = False, **filters: Unpack[Filters]
+        self, path: str = "", *, queue: str = "", force: bool = False, **filters: Unpack[Filters]
     ) -> int:
-        """Delete the unclaimed tasks of a queue, and return how many there were. The ``filters`` are as for :meth:`jobs`.
+        """Delete unclaimed tasks, and return how many there were. The ``filters`` are as for :meth:`jobs`.
 
-        With a ``group``, ``path`` can replace ``queue``: all queues of a function, or of an app with its schedules.
+        Give one ``queue``, or a ``group`` and a ``path``: all queues of a function, or of an app with its schedules.
 
         Tasks that are inserted or changed meanwhile stay, and without ``force``, so do workflows that have not ended. The
         tasks are deleted in batches. The count lacks up to 10,000 for each response that was lost, as in a failover.

@@ -348,7 +348,7 @@ async def test_delete_tasks_spares_claimed_and_later_tasks_and_workflows(shop, m
     assert {task.id for task in await shop.client.tasks(MAIL)} == {"held", "flow", "later"}
     assert await shop.states("needs") == ["cancelled"]
     await shop.add("again", key="k")
-    assert await shop.client.delete_tasks(MAIL, force=True) == 3
+    assert await shop.client.delete_tasks(queue=MAIL, force=True) == 3
 
 
 @pytest.mark.parametrize(

@@ -120,7 +120,7 @@ VERBS: Final[dict[str, Verb]] = {
     "cancel": change(lambda it, path: it.cancel(path=path), lambda it: _jobs(it, "", "waiting")),
     "requeue": change(lambda it, path: it.requeue(path), lambda it: _failures(it, "")),
     "delete_tasks": change(
-        lambda it, path: it.delete_tasks(path=path, group=GROUP), lambda it: _failures(it, "")
+        lambda it, path: it.delete_tasks(path, group=GROUP), lambda it: _failures(it, "")
     ),
     "delete_history": change(
         lambda it, path: it.delete_history(path, group=GROUP), lambda it: _records(it, "")

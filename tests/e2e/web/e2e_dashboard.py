@@ -211,7 +211,7 @@ def test_queue_page_finds_tasks_by_value_and_error_and_requeues_ten_first(shop: 
     expect(page.locator("rq-progress")).to_contain_text("0 of 10 completed")
     shop.client.delete(*shop.client.claim("/shop/many", limit=99))
     expect(page.locator("rq-progress")).to_contain_text("61 tasks requeued")
-    assert shop.client.delete_tasks("/shop/many") == 51
+    assert shop.client.delete_tasks(queue="/shop/many") == 51
     page.context.close()
     assert shop.errors == []
 

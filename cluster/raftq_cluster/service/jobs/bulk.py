@@ -52,9 +52,8 @@ async def _delete_under(
 ) -> tuple[int, api.BulkReply]:
     """Delete a group's tasks in the next queues of a path, with one request for each queue."""
     if request.queue or not request.group:
-        raise Refusal(
-            "invalid", "path needs group, and cannot be combined with queue", field="path"
-        )
+        detail = "path needs group; to delete the tasks of one queue, give queue instead"
+        raise Refusal("invalid", detail, field="path")
     total, position, first = _start(request, (await client.read(queries.Time())).value)
     index, queues = await queues_under(call, client, request.path)
     for number, name in enumerate([it.name for it in queues if it.name >= first]):
