@@ -5,7 +5,7 @@ alone. Only the middlewares and the function are shared. :mod:`raftq.worker.batc
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn
@@ -193,12 +193,11 @@ def _from_array(returned: Any) -> object:
     return returned.tolist() if hasattr(returned, "tolist") else returned
 
 
-def _as_list(returned: object) -> list[object]:
+def _as_list(returned: Any) -> list[object]:
     """Return a sequence as a list. Raise TypeError for anything else."""
-    is_sequence = isinstance(returned, Sized) and not isinstance(
-        returned, str | bytes | Mapping | set | frozenset
-    )
-    if not (is_sequence and isinstance(returned, Iterable)):
+    # Being iterable is not enough: a DataFrame yields the names of its columns.
+    is_sequence = isinstance(returned, Sequence) or hasattr(returned, "tolist")
+    if not is_sequence or isinstance(returned, str | bytes):
         raise TypeError(
             f"the function returned a {type(returned).__name__}: return a list with a result for each item, or None"
         )
