@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cached_property
+from math import isfinite
 from numbers import Integral, Rational, Real
 from typing import Any, Final, TypeVar
 
@@ -139,19 +140,27 @@ def _encode_json(value: object) -> bytes:
     try:
         text = _encode(value)
         if b"null" in text:  # msgspec silently writes NaN and infinity as null
-            _check_finite(value)
+            check_finite(value, "value")
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
         raise InvalidRequest(f"the value cannot be written as JSON: {error}") from error
     return text
 
 
-def _check_finite(value: object) -> None:
-    """Raise ValueError if the value contains NaN or infinity."""
+def check_finite(value: object, name: str) -> None:
+    """Raise ValueError if the value contains NaN or infinity. The error has its path, which begins with ``name``."""
     with suppress(TypeError, ValueError, OverflowError):  # a fast path: ``scripts/bench workflows``
         if not _NOT_FINITE.search(_to_msgpack(value)):
             return
-    plain = msgspec.to_builtins(value, str_keys=True, enc_hook=_to_plain_without_raw)
-    json.dumps(plain, allow_nan=False)
+    _check_floats(msgspec.to_builtins(value, str_keys=True, enc_hook=_to_plain_without_raw), name)
+
+
+def _check_floats(plain: object, path: str) -> None:
+    if isinstance(plain, float) and not isfinite(plain):
+        raise ValueError(f"{path} is {json.dumps(plain)}; use None")
+    for key, item in plain.items() if isinstance(plain, dict) else ():
+        _check_floats(item, f"{path}.{key}")
+    for index, item in enumerate(plain if isinstance(plain, list | tuple) else ()):
+        _check_floats(item, f"{path}[{index}]")
 
 
 def _to_plain_without_raw(value: object) -> object:

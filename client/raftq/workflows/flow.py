@@ -356,7 +356,8 @@ class AsyncFlow(BaseFlow):
         if another program has finished it with a result that does not match its return type hint.
 
         Raises:
-            InvalidRequest: an argument has NaN, a lone surrogate, or more than 100 levels of nesting.
+            TypeError: an argument does not match its type hint, or has NaN.
+            InvalidRequest: an argument has a lone surrogate, or more than 100 levels of nesting.
         """
         spec = spec_of(function)
         kind: Kind = "workflow" if spec.is_workflow else "job"

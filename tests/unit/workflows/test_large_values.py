@@ -307,6 +307,8 @@ def test_argument_that_its_defaults_make_too_large_is_refused(app, jobs, traffic
     "upload", ["NaN", '"\\ud800"', "[" * 201 + "]" * 201], ids=["nan", "surrogate", "deep"]
 )
 def test_workflow_can_catch_an_argument_that_cannot_be_stored(app, jobs, use, upload):
+    error = TypeError if upload == "NaN" else raftq.InvalidRequest
+
     @app.job
     async def store(_record) -> None: ...
 
@@ -314,7 +316,7 @@ def test_workflow_can_catch_an_argument_that_cannot_be_stored(app, jobs, use, up
     async def ingest(flow) -> str:
         try:
             await getattr(flow, use)(store, json.loads(upload))
-        except raftq.InvalidRequest:
+        except error:
             return "refused"
         return "stored"
 

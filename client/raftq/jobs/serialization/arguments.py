@@ -10,6 +10,7 @@ once more at the first use.
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequence, Sequence
 from contextlib import suppress
+from math import isfinite
 from types import SimpleNamespace, UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
@@ -157,7 +158,8 @@ class Arguments(Result):
         """Return whether there is nothing to convert or check, as in most jobs (``scripts/bench jobs``)."""
         scalar_types = self._scalar_types
         for name, value in document.items():
-            if type(value) is not scalar_types.get(name):
+            cls = type(value)
+            if cls is not scalar_types.get(name) or (cls is float and not isfinite(value)):
                 return False
         return len(document) == len(self._types)
 
