@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
     from raftq.model.history import HistoryPage, HistoryRecord, WorkflowPage
+    from raftq.model.schedules import ScheduleInfo
     from raftq.model.streams import StreamEvent
     from raftq.model.task_logs import Append, Emit, Post, Trim
     from raftq.model.tasks import (
@@ -97,6 +98,7 @@ _EXPORTS: "Final" = {
     "raftq.transport.credentials": ("Credentials",),
     "raftq.model.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
     "raftq.model.history": ("HistoryPage", "HistoryRecord", "WorkflowPage"),
+    "raftq.model.schedules": ("ScheduleInfo",),
     "raftq.model.streams": ("StreamEvent",),
     "raftq.model.task_logs": ("Append", "Emit", "Post", "Trim"),
     "raftq.errors": (
@@ -225,6 +227,7 @@ __all__ = [
     "Renewed",
     "RetryError",
     "Schedule",
+    "ScheduleInfo",
     "Signal",
     "SignalConflict",
     "SignalDropped",

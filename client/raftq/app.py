@@ -58,7 +58,7 @@ from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
 from raftq.transport.api import DefaultTimeout
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.names import MAX_JOB_QUEUE_BYTES, SCHEDULES_SUFFIX, queues_of, role_of
+from raftq.wire.names import MAX_JOB_QUEUE_BYTES, is_for_schedules, queues_of, role_of
 from raftq.worker.attempt_logs import level_of
 from raftq.worker.exceptions import Reject, RetryError, Snooze
 from raftq.worker.handlers import is_async_function
@@ -499,7 +499,7 @@ async def _page_of_jobs(
 
 def _reserved_role(queue: str) -> str:
     """Return what the cluster takes a queue for because of its name, or "" if it is an ordinary queue."""
-    if queue.endswith(SCHEDULES_SUFFIX):
+    if is_for_schedules(queue):
         return "the app's schedules"
     if role_of(queue) == "dead_letter":
         return "dead-lettered jobs"

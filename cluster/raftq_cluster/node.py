@@ -127,10 +127,11 @@ class Node:
             service = Service(backend, _limits(self._settings), history=history)
             if self._settings.backend == "raft":  # in a container, only this folder is writable
                 service.shared.temporary_folder = Path(self._settings.data_dir)
-            if self._inbox is not None and self._tokens is not None:
-                # The backend takes SQL inserts as soon as it starts, before the ports are open.
+            if self._tokens is not None:
+                # Schedules run, and the backend takes SQL inserts, before the ports are open.
                 service.enable_quotas(self._tokens.caps)
-                self._inbox.storage = service.storage
+                if self._inbox is not None:
+                    self._inbox.storage = service.storage
             stack.push_async_callback(self._stop_service, service)
             if await self._start(service):
                 await history.start(backend if isinstance(backend, RaftBackend) else None)

@@ -23,7 +23,6 @@ LEASE_S: Final = 10
 MAX_RUNNING: Final = 3  # of ``sync``
 RATE: Final = 4  # of ``notify``, per second
 TICK_S: Final = 5
-FIRST_DUE: Final = "first_due"  # the header field with the first tick that a job stands for
 KEEP_S: Final = 180  # also how long a key deduplicates
 HISTORY_S: Final = 300
 UNDO_OF: Final = {"reserve": "unreserve", "pay": "refund"}  # in the order of the steps
@@ -105,7 +104,7 @@ async def notify(item: str, payload: str) -> None:
 
 async def tick() -> None:
     job = raftq.current_job()
-    _store_receipt(due_ms=job._header[FIRST_DUE], claimed_ms=job.task.modified)
+    _store_receipt(due_ms=job.task.scheduled_at, claimed_ms=job.task.modified)
 
 
 def _step(item: str, step: str, *inputs: str) -> str:

@@ -16,6 +16,7 @@ from raftq_cluster.core.dialect_operations import DEDUPLICATE, SETTLE
 from raftq_cluster.core.field_types import OptionalFields, key_of, with_fields
 from raftq_cluster.core.handlers import completions
 from raftq_cluster.core.handlers.fencing import misses_tasks
+from raftq_cluster.core.handlers.schedules import RESERVED
 from raftq_cluster.core.handlers.unblocking import remove_ended_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import (
@@ -33,7 +34,7 @@ from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
-from tests.swarm import moves
+from tests.swarm import moves, schedules
 from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.functions import FunctionChecker
@@ -503,9 +504,10 @@ class GuaranteeChecker:
             self._logs.note(op.Modify(*operation), outcome, self._rows)
         before, after = self._observe(operation, outcome)
         functions.check(operation, outcome, before)
+        schedules.check_writer(machine, operation, before, after)
         if isinstance(outcome, Refused):
             require(before == after, "a refused operation changes tasks", operation)
-        if operation[0] == op.CLAIM:
+        if operation[0] == op.CLAIM and outcome is not RESERVED:
             assert isinstance(outcome, Claimed)
             self._check_claim(op.Claim(*operation), outcome, before)
         elif operation[0] == op.MODIFY:

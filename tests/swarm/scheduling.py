@@ -420,6 +420,7 @@ class SchedulingModel:
                 lanes[_lane_of(task)].append(task)
             due = self.due_tasks(queue) if queue.effective.batch_size else lanes
             expected = len(woken) + self._startable(queue, due)
+            expected *= queue.role != "schedules"  # they need no worker
             count, since = demand.claimable_work(machine, queue, machine.now_ms)
             require(count == expected, "the demand differs from the model", count, expected)
             if since is not None:

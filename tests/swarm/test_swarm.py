@@ -19,6 +19,7 @@ from raftq_cluster.core.handlers import (
     live_workflows,
     modification,
     move_permissions,
+    schedules,
     state_import,
     streams,
     task_keys,
@@ -441,6 +442,13 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "False",
         "a replacement stops a workflow",
         1138,
+    ),
+    "a client moves a task into the schedules": (
+        schedules.refusal,
+        'change[CHANGE_QUEUE] or ""',
+        '""',
+        "a client writes a schedule",
+        0,
     ),
     "a key ignores the group": (
         task_keys.group_conflict,

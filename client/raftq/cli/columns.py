@@ -30,6 +30,7 @@ from raftq.wire.worker_names import place_of
 
 if TYPE_CHECKING:
     from raftq import Doc, Task
+    from raftq.model.schedules import ScheduleInfo
     from raftq.wire.diagnosis import Worker
     from raftq.wire.membership import Member
     from raftq.wire.queues import Queue
@@ -38,6 +39,7 @@ Formatter: TypeAlias = Callable[[Any, int], str]
 """Returns the text of a cell, given the row and the log time in ms."""
 
 _MAX_ERROR_CHARS: Final = 80  # longer errors are truncated in tables
+_OVERDUE_MS: Final = 1_000  # a run that is due needs a moment
 _MIN_ERROR_CHARS: Final = 24  # a narrow terminal may truncate errors down to this length
 _MAX_VALUE_CHARS: Final = 60  # longer values are truncated in tables; JSON has them in full
 # A worker that has not polled for tasks for this long is shown as busy, because an idle one keeps polling. `raftq
@@ -316,12 +318,11 @@ def _running_for(task: "Task", now_ms: int) -> str:
     return format_duration(now_ms - task.claimed_at) if task.claimed_at and task.at > now_ms else ""
 
 
-def _next_run(task: "Task", now_ms: int) -> str:
-    schedule = schedule_document(task)
-    if schedule["next"] is None:
-        return "paused" if schedule.get("paused") else "never: its code has no schedule any more"
-    late = "" if task.at > now_ms else ", no worker has enqueued it yet"
-    return clock_in_zone(task.at, schedule["timezone"]) + late
+def _next_run(schedule: "ScheduleInfo", now_ms: int) -> str:
+    if schedule.due is None:
+        return "paused"
+    late = ", overdue" if schedule.due < now_ms - _OVERDUE_MS else ""
+    return clock_in_zone(schedule.due, schedule.timezone) + late
 
 
 _JOB_NAME_COLUMNS: Final = (
@@ -380,19 +381,19 @@ FUNCTION_COUNTS: Final = JOB_COUNTS._replace(
 )
 SCHEDULES: Final = TableLayout(
     noun="schedule",
-    key="id",
+    key="key",
     columns=(
-        Column("id", "ID", _field("id")),
-        Column("job", "JOB", _document_field(schedule_document, "job"), min_chars=16),
-        Column("key", "KEY", _document_field(schedule_document, "key"), only_if_any=True),
+        Column("queue", "JOB", _field("queue"), min_chars=16),
+        Column("key", "KEY", _field("key"), only_if_any=True),
         Column("group", "GROUP", _field("group"), only_if_any=True),
-        Column("schedule", "SCHEDULE", _document_field(schedule_document, "schedule")),
-        Column("timezone", "TIME ZONE", _document_field(schedule_document, "timezone"), spare=True),
-        Column("next", "NEXT RUN", _next_run),
+        Column("schedule", "SCHEDULE", _field("schedule")),
+        Column("timezone", "TIME ZONE", _field("timezone"), spare=True),
+        Column("due", "NEXT RUN", _next_run),
         Column(
             "arguments", "ARGUMENTS", _document_field(schedule_document, "arguments"), wide=True
         ),
-        Column("err", "ERROR", _error, min_chars=_MIN_ERROR_CHARS, only_if_any=True),
+        Column("set_by", "SET BY", _field("set_by"), wide=True),
+        Column("error", "ERROR", _field("error"), min_chars=_MIN_ERROR_CHARS, only_if_any=True),
     ),
     document=schedule_document,
 )

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from msgspec import Struct
 
     from raftq import Doc, Task
+    from raftq.model.schedules import ScheduleInfo
     from raftq.wire.groups import Group
     from raftq.wire.jobs import JobCounts
     from raftq.wire.membership import ClusterReply
@@ -27,7 +28,7 @@ _JOB_COUNT_FIELDS: Final = (
 _TIME_FIELDS: Final = frozenset(
     {
         "since", "last_seen_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",
-        "unused_since", "orphaned_since", "first", "last", "next_claim_at", "snoozed_until",
+        "due", "undeclared_since", "scheduled_at", "first", "last", "next_claim_at", "snoozed_until",
     }
 )  # fmt: skip
 # Times in which 0 means unknown or not applicable. It is printed as null.
@@ -56,7 +57,11 @@ def task_document(task: "Task", *, with_value: bool = True) -> Document:
         document |= {"job_header": task.job_header, "result": task.result}
     if task.value_size:
         document |= {"value_size": task.value_size, "value_start": task.value_start}
-    return {name: field for name, field in document.items() if field or name not in optional}
+    return {
+        name: field
+        for name, field in document.items()
+        if field or name not in optional or (name == "schedule" and field is not None)
+    }
 
 
 def value_preview(task: "Task | WorkflowReport") -> str:
@@ -125,27 +130,10 @@ def _arguments_of(task: "Task") -> Any:
     return _base64(value) if isinstance(value, bytes) else value
 
 
-def schedule_document(task: "Task") -> Document:
-    """Describe a schedule: what it runs and by which rule, and when it runs next."""
-    from raftq.wire.schedules import StoredSchedule
-
-    schedule = task.value_as(StoredSchedule)
-    is_inactive = schedule.paused or schedule.unused_since is not None
-    return {
-        "id": task.id,
-        "job": schedule.queue,
-        "key": schedule.key,
-        "group": task.group,
-        "priority": task.priority,
-        "next": None if is_inactive else rfc3339(task.at),
-        "arguments": schedule.arguments,
-        **{
-            name: _json_value(name, value)
-            for name, value in schedule.value().items()
-            if name not in {"queue", "due"}  # "job" and "next" take their place
-        },
-        "err": task.err,
-    }
+def schedule_document(schedule: "ScheduleInfo") -> Document:
+    """Describe a schedule. Its arguments are the user's, so no field in them is taken for a time."""
+    lists = ("index", "next_times", "runs")
+    return _fields(schedule, tuple(it for it in schedule.__struct_fields__ if it not in lists))
 
 
 def function_counts_document(counts: "JobCounts") -> Document:

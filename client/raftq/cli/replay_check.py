@@ -2,7 +2,8 @@
 
 A job or workflow that waits during a deploy is resumed by the new code, with what the old code has stored.
 That fails if, for example, the function is gone. This module reads the unfinished jobs of some apps from the cluster,
-and tries the new code on each: it decodes a job's arguments, and replays a workflow's journal.
+and tries the new code on each: it decodes a job's arguments, and replays a workflow's journal. A program's
+schedule is checked like its next run.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
-from raftq import AsyncClient, Client, Reject, Task
+from raftq import AsyncClient, Client, Reject, ScheduleInfo, Task
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under
 from raftq.cli.progress import Progress
@@ -23,7 +24,8 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
 from raftq.jobs.serialization.codec import InvalidValue
 from raftq.jobs.serialization.json_types import decode_custom
-from raftq.wire.job_header import decode_header
+from raftq.model.values import encode_json
+from raftq.wire.job_header import META, decode_header
 from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq.workflows import CodeChanged, Workflow
@@ -45,8 +47,10 @@ class QueueReplay(NamedTuple):
     is_workflow: bool
 
 
-def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueReplay]:
-    """Import the apps in ``modules``, and replay all their unfinished jobs."""
+def replay_jobs(
+    invocation: Invocation, modules: tuple[str, ...]
+) -> tuple[list[QueueReplay], list[tuple[ScheduleInfo, str]]]:
+    """Import the apps in ``modules``, and replay their unfinished jobs. Also return why schedules could not run."""
     invocation.export_to_environment()  # so that clients which the user's code opens get the command's options
     apps = load_apps(modules)
     with client_for_apps(apps, invocation) as client:
@@ -59,7 +63,24 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
         queues = {queue for app in apps for queue in functions_under(client, app.path)}
         total = sum(it.tasks for queue in queues for it in client.queues(exact=queue))
         progress = _Progress(invocation, total)
-        return [_replay_queue(client, it, functions, progress) for it in sorted(queues)]
+        replays = [_replay_queue(client, it, functions, progress) for it in sorted(queues)]
+        # The new code declares its own schedules, whose key is empty.
+        schedules = {
+            (it.queue, it.key): it for app in apps for it in client.schedules(app.path) if it.key
+        }
+        reasons = [(it, _schedule_mismatch(client, functions, it)) for it in schedules.values()]
+        return replays, [(it, why) for it, why in reasons if why]
+
+
+def _schedule_mismatch(client: Client, functions: Functions, schedule: ScheduleInfo) -> str:
+    value, header = encode_json(schedule.arguments), encode_json({META: schedule.meta})
+    run = Task(
+        id="", version=0, queue=schedule.queue, at=0, value_json=value, job_header_json=header
+    )
+    try:
+        return _mismatch(client, functions, run, [])
+    except Reject as error:
+        return str(error)
 
 
 class _Progress:

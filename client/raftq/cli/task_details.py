@@ -35,8 +35,7 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "queue", printable(work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue)
     if task.key:
         yield "key", printable(task.key) + (", which a later task has now" if task.replaced else "")
-    links = {"group": task.group, "parent": task.parent}
-    yield from ((label, printable(name)) for label, name in links.items() if name)
+    yield from _relation_fields(task)
     if is_done_queue(task.queue):
         yield from _ended_job_fields(task)
     elif task.cancelled:
@@ -61,6 +60,13 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "value", _indent(_format_value(task.value))
     if task.err:
         yield "error", _indent(task.err)
+
+
+def _relation_fields(task: "Task") -> Iterator[tuple[str, str]]:
+    links = {"group": task.group, "parent": task.parent}
+    if task.scheduled_at is not None:
+        links["schedule"] = f"{task.schedule or 'in code'}, due {local_clock(task.scheduled_at)}"
+    yield from ((label, printable(name)) for label, name in links.items() if name)
 
 
 def _ended_job_fields(task: "Task") -> Iterator[tuple[str, str]]:

@@ -26,6 +26,7 @@ from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import InvalidRequest, NotFound, ProtocolError, TooLarge, check_known
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
 from raftq.model.history import HistoryPage, WorkflowPage
+from raftq.model.schedules import ScheduleInfo, SchedulePage
 from raftq.model.streams import StreamEvent, stream_event_of
 from raftq.model.task_logs import Append, Emit, Post, Trim, add_emits, add_log_parts
 from raftq.model.tasks import (
@@ -55,6 +56,7 @@ from raftq.transport.factory import open_transport
 from raftq.wire import documents, membership, verification
 from raftq.wire import history as history_wire
 from raftq.wire import jobs as job_api
+from raftq.wire import schedule_documents as schedule_api
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import (
     Failure,
@@ -120,6 +122,7 @@ from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
 from raftq.wire.sizes import ANY_VALUE_BYTES, MAX_ENVELOPE_BYTES, MAX_VALUE_BYTES
 from raftq.wire.streams import StreamReply, StreamRequest
 from raftq.wire.task_logs import LogsReply, LogsRequest
+from raftq.wire.verbs import SPECS
 from raftq.wire.workflows import (
     DeliveryReply,
     ForkWorkflowReply,
@@ -724,6 +727,7 @@ class AsyncClient:
         key: str = "",
         text: str = "",
         id: str = "",  # noqa: A002 - the field's name
+        schedule: str | None = None,
         limit: int = 50,
         cursor: str = "",
     ) -> HistoryPage:
@@ -739,12 +743,14 @@ class AsyncClient:
             key: the key of the job.
             text: searched in the key, arguments, result, steps and all errors, ignoring the case of ASCII letters.
             id: the id of the job. Only this search returns earlier attempts and steps.
+            schedule: the key of the schedule whose runs to find; "" for the one in code.
             limit: the maximum number of records.
             cursor: ``next`` of the previous page.
         """
         request = history_wire.SearchRequest(
             path=path, queue=queue, id=id, key=key, text=text, state=state or "", group=_group_filter(group),
             since=await moment_ms(since, self.time), until=await moment_ms(until, self.time), cursor=cursor,
+            schedule=UNSET if schedule is None else schedule,
         )  # fmt: skip
         return await search(self._calls, request, limit)
 
@@ -912,24 +918,86 @@ class AsyncClient:
         request = job_api.RerunRequest(id=id, claimant=self.claimant, dry_run=dry_run)
         return (await self._calls.change("rerun", request, job_api.NewJobReply, idempotency_key)).id
 
+    async def schedules(
+        self, path: str = "", *, group: str | None = None, key: str | None = None
+    ) -> list[ScheduleInfo]:
+        """List all schedules of the function ``path`` and of those below it, or only those with a ``group`` or ``key``."""
+        request = schedule_api.SchedulesRequest(path=path, group=_group_filter(group), limit=1_000)
+        request.key = UNSET if key is None else key
+        found = []
+        while True:
+            page = await self._calls.reply("schedules", request, SchedulePage)
+            found += page.schedules
+            if not page.next:
+                return found
+            request.cursor = page.next
+
+    async def schedule(self, function: str, key: str = "") -> ScheduleInfo:
+        """Return a schedule of a function, such as ``/shop/report``, with its next times and unfinished runs.
+
+        Here and in the following methods, the empty key is that of the schedule in the function's code.
+
+        Raises:
+            NotFound: there is no such schedule.
+        """
+        request = schedule_api.GetScheduleRequest(queue=function, key=key)
+        return await self._calls.reply("schedule", request, ScheduleInfo)
+
+    async def pause_schedule(
+        self, function: str, key: str = "", *, group: str = "", dry_run: bool = False
+    ) -> None:
+        """Skip the runs of a schedule until it is resumed. Replacing the schedule keeps its pause.
+
+        Raises:
+            InvalidRequest: you gave a ``group``, and the schedule has another.
+            NotFound: there is no such schedule.
+        """
+        await self._change_schedule("pause_schedule", function, key, group, dry_run=dry_run)
+
+    async def resume_schedule(
+        self, function: str, key: str = "", *, group: str = "", dry_run: bool = False
+    ) -> None:
+        """Resume a paused schedule, from its next time. Raises as :meth:`pause_schedule`."""
+        await self._change_schedule("resume_schedule", function, key, group, dry_run=dry_run)
+
     async def trigger_schedule(
         self,
-        id: str,  # noqa: A002 - the field's name
+        function: str,
+        key: str = "",
         *,
+        group: str = "",
         dry_run: bool = False,
         idempotency_key: str = "",
     ) -> str:
-        """Enqueue the job of a schedule now, even if it is paused. Return the job's id, or "" after a dry run.
+        """Enqueue a run of a schedule now, even if it is paused. Return the job's id, or "" after a dry run.
 
         Raises:
-            InvalidRequest: the schedule has no overlap, and its last job is unfinished.
+            InvalidRequest: the schedule has another ``group``; or it has no overlap, and a run is unfinished.
             NotFound: there is no such schedule.
         """
-        request = job_api.TriggerScheduleRequest(id=id, claimant=self.claimant, dry_run=dry_run)
-        reply = await self._calls.change(
-            "trigger_schedule", request, job_api.NewJobReply, idempotency_key
+        options = {"dry_run": dry_run, "idempotency_key": idempotency_key}
+        reply = await self._change_schedule("trigger_schedule", function, key, group, **options)
+        return str(reply.id)
+
+    async def delete_schedule(
+        self, function: str, key: str = "", *, group: str = "", dry_run: bool = False
+    ) -> bool:
+        """Delete a schedule, and return whether there was one. Runs that are already enqueued are kept.
+
+        Raises:
+            InvalidRequest: you gave a ``group``, and the schedule has another.
+        """
+        reply = await self._change_schedule(
+            "delete_schedule", function, key, group, dry_run=dry_run
         )
-        return reply.id
+        return bool(reply.deleted)
+
+    async def _change_schedule(
+        self, verb: str, queue: str, key: str, group: str, **fields: Any
+    ) -> Any:
+        fields |= {"queue": queue, "key": key, "group": group, "claimant": self.claimant}
+        request: Any = SPECS[verb].request(**fields)
+        return await self._calls.change(verb, request, SPECS[verb].reply, request.idempotency_key)
 
     async def reason(self, id: str) -> Reason:  # noqa: A002 - the field's name
         """Return the reason why no worker is running a task.

@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import ContextVar
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial, update_wrapper
 from inspect import isawaitable, iscoroutine
 from typing import (
@@ -26,8 +26,8 @@ from typing import (
 
 from msgspec import UNSET, UnsetType
 
+from raftq.client.async_client import AsyncClient
 from raftq.client.calls import in_workflow_body, refuse_workflow_body
-from raftq.client.schedules import delete_schedule, set_schedule
 from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
@@ -56,9 +56,11 @@ from raftq.jobs.migration_hints import (
     MigrationHints,
     reject_unknown_options,
 )
+from raftq.jobs.scheduling import in_code
 from raftq.jobs.serialization.arguments import Arguments, ItemArguments
 from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.model.tasks import Insert, Task
+from raftq.model.values import encode_json
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
@@ -241,24 +243,28 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     async def aschedule(
         self, schedule: Schedule | Duration, /, *args: P.args, **kwargs: P.kwargs
-    ) -> str:
-        """Run the function periodically with these arguments, and return the id of the schedule.
+    ) -> datetime | None:
+        """Run the function periodically with these arguments. Return the next run, or None if it is paused or has ended.
 
         ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. ``options(key=…)`` names it.
         The same key replaces the schedule, but keeps its pause and a run that is due. The next run moves only if the
         times have changed, so the call is safe to repeat. It takes effect at once, even in a job or in ``app.batch()``.
+        New arguments cancel a last run that only waits, at the next time. A schedule without further runs is deleted.
 
         Runs get the options ``group``, ``priority``, ``keep``, ``expires`` and ``history``, but not the key.
+        To read, list, pause or trigger schedules, see :meth:`raftq.AsyncClient.schedule` and the methods after it.
 
         Raises:
             TypeError: there is no ``key``, you gave another option, an argument is a job, or as for :meth:`aenqueue`.
             ValueError: the schedule is invalid.
-            InvalidRequest: the key's schedule has another group, the schedule would never run, or its jitter exceeds a week.
+            InvalidRequest: the key's schedule has another group, or its jitter exceeds a week.
             TooLarge: the arguments exceed 16 KiB as JSON.
         """
         return await bridge_of(self.app.client).arun(self._scheduling(schedule, args, kwargs))
 
-    def schedule(self, schedule: Schedule | Duration, /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def schedule(
+        self, schedule: Schedule | Duration, /, *args: P.args, **kwargs: P.kwargs
+    ) -> datetime | None:
         """The same as :meth:`aschedule`, for programs without an event loop."""
         return bridge_of(self.app.client).run(self._scheduling(schedule, args, kwargs))
 
@@ -276,7 +282,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def _scheduling(
         self, schedule: Schedule | Duration, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Callable[..., Coroutine[Any, Any, str]]:
+    ) -> Callable[..., Coroutine[Any, Any, datetime | None]]:
         options = self._options
         refuse_options(options.keys() - _SCHEDULE_OPTIONS, "a schedule", "leave it out")
         if "key" not in options:
@@ -287,25 +293,21 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if parents:
             raise TypeError("a schedule takes no jobs as arguments")
         fields: dict[str, Any] = {**options, "key": stored_key(options["key"])}
+        if meta := (header or {}).get(META):
+            fields["meta"] = encode_json(meta)
         times = schedule if isinstance(schedule, Schedule) else Schedule(schedule)
-        return partial(
-            set_schedule,
-            **fields,
-            queue=self.queue,
-            arguments=arguments,
-            meta=(header or {}).get(META),
-            schedule=times.text,
-            timezone=times.timezone,
-            jitter_ms=times.jitter_ms,
-            start=times.start_ms,
-            end=times.end_ms,
-            overlap=times.overlap,
-        )
+        request = in_code.request_for(self, times, arguments=encode_json(arguments), **fields)
+
+        async def set_schedule(client: AsyncClient) -> datetime | None:
+            due_ms = (await in_code.send(request, client)).due
+            return None if due_ms is None else datetime.fromtimestamp(due_ms / 1_000, UTC)
+
+        return set_schedule
 
     def _unscheduling(self, key: str) -> Callable[..., Coroutine[Any, Any, bool]]:
         refuse_options(self._options.keys() - _SCHEDULE_OPTIONS, "a schedule", "leave it out")
-        group = self._options.get("group", "")
-        return partial(delete_schedule, queue=self.queue, key=stored_key(key), group=group)
+        key, group = stored_key(key), self._options.get("group", "")
+        return partial(AsyncClient.delete_schedule, function=self.queue, key=key, group=group)
 
 
 class SyncFunction(JobFunction[P, R_co]):

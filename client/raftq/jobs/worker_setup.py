@@ -1,14 +1,13 @@
 """Set up a ``Worker`` for the jobs of some apps.
 
-The worker claims from the queue of each function, and from each app's queue of schedules, whose tasks become ready when
-a scheduled job is due. It also stores the schedules and limits from ``@app.job`` in the cluster. An external function
-is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
+The worker claims from the queue of each function. It also stores the schedules and limits from ``@app.job`` in the
+cluster. An external function is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
 
 A worker runs the functions of its pools. It also stores the records of the others, so that the cluster can name a pool
 that has never had a worker.
 
 A worker can be limited to some functions (``only``). It then stores schedules and limits only for these and for external
-ones, because the workers of the others may run another release. It still handles all due schedules of their apps.
+ones, because the workers of the others may run another release.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -24,7 +23,6 @@ from raftq.jobs.definition import JobApp, JobDefinition, app_state, log_level_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.scheduling.deploy_sync import DeploySync
-from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedules_queue
 from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.handlers import Handler
 from raftq.worker.logs import abbreviate_queues
@@ -55,7 +53,7 @@ def worker_of(
     """Create a worker for the functions of some apps.
 
     Args:
-        apps: the apps. If all their functions are ``external``, the worker only stores options and runs schedules.
+        apps: the apps. If all their functions are ``external``, the worker only stores their options and schedules.
         client: the cluster to claim from. Default: the client of the first app.
         only: the names or queues of the functions to run. Default: all of ``pools``.
         pools: the worker pools whose functions to run.
@@ -68,22 +66,16 @@ def worker_of(
     """
     _check_options(set(options))
     client = client or apps[0].client
-    all_functions = _functions_of(apps)
     runnable, served = _select(apps, only, pools)
-    schedules = ScheduleRunner(all_functions)
     queues = [function.queue for _, function in runnable]
-    schedule_queues = dict.fromkeys(schedules_queue(it.app.path) for it in served.values())
-    if len(queues) + len(schedule_queues) > MAX_CLAIM_QUEUES:
+    if len(queues) > MAX_CLAIM_QUEUES:
         raise InvalidRequest(
             f"a worker can serve {MAX_CLAIM_QUEUES:,} queues, and needs one for each job and workflow:"
             " split the functions into several apps, with separate workers"
         )
-    worker = Worker(client, *queues, *schedule_queues, **options)
+    worker = Worker(client, *queues, **options)
     control = control_of(worker)
-    for queue in schedule_queues:
-        # Retry a schedule without limit, and without a backoff that would outlast a full queue.
-        control.handle(queue, schedules.run_due, attempts=0, counts_refused_results=False)
-    deploy_sync = DeploySync(served, schedules)
+    deploy_sync = DeploySync(served)
     control.on_start = deploy_sync.write
     control.background = deploy_sync.keep_updated
     for app, function in runnable:
@@ -100,7 +92,8 @@ def _select(
 ) -> tuple[list[tuple[WorkerApp, JobFunction[..., Any]]], dict[str, JobFunction[..., Any]]]:
     """Return the functions that a worker runs, each with its app, and by queue those whose records it stores."""
     _check_pools(apps, pools)
-    selected = _functions_of(apps).keys() if only is None else _selected_queues(apps, only, pools)
+    functions = _functions_of(apps)
+    selected = functions.keys() if only is None else _selected_queues(apps, only, pools)
     served = {
         queue: function
         for app in apps

@@ -62,6 +62,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
     ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as its inbox gets a message.
     The tasks of a queue that were claimed as one batch have the same ``batch``. For ``max_batch``, see :meth:`change`.
+    A run of a schedule has that schedule's key in ``schedule``, which is "" for the one in code, and in ``scheduled_at`` the
+    time at which it was due or triggered. If it stands for several missed runs, that is the time of the first.
 
     If a listing leaves the value out because of ``max_value_bytes``, ``value_size`` has its bytes, and ``value_start`` the
     beginning of a large JSON value.
@@ -106,6 +108,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     suspended: bool = False
     batch: int = 0
     max_batch: int = 0
+    schedule: str | None = None
+    scheduled_at: int | None = None
     duplicate: bool = False
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")

@@ -84,7 +84,7 @@ class InMemoryApp:
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
 
-        Schedules start at the first call. A ``send`` with ``wait`` calls this too, so that its workflow runs.
+        The schedules of decorators start at the first call. A ``send`` with ``wait`` calls this too, so that its workflow runs.
 
         Raises:
             ValueError: ``duration`` is not a duration such as ``"3d"``.
@@ -151,7 +151,11 @@ class InMemoryApp:
 
         async def busy_queues() -> list[str]:
             queues = await client.queues(exact=worker.queues)
-            names = [queue.name for queue in queues if _may_have_work(queue, now_ms)]
+            names = [
+                queue.name
+                for queue in queues
+                if queue.name in worker.queues and _may_have_work(queue, now_ms)
+            ]
             return [name for name in names if node_of(self.queue).is_busy(name)]
 
         try:

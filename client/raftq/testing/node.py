@@ -22,6 +22,7 @@ from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq.wire.raw_values import with_raw_values
 from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.core.operations import Tick
 from raftq_cluster.service import queue_gc
 from raftq_cluster.service.refusals import Refusal, refusal_of_document
 from raftq_cluster.service.service import Service
@@ -70,6 +71,10 @@ class Node:
     def next_arrival_ms(self) -> int | None:
         """Return when the next task becomes ready or a lease expires, in ms since the epoch, or None if never."""
         with self._lock:
+            due_ms = self._backend.next_due_ms()
+            if due_ms is not None and due_ms <= self._clock.time_ms():  # no claim waits for it
+                self._loop.call_soon(self._service.run, [Tick()])
+                self._run_until_idle()
             return self._backend.next_due_ms()
 
     def is_busy(self, queue: str) -> bool:
@@ -81,6 +86,7 @@ class Node:
         """Run a coroutine in the node's event loop."""
         with self._lock:
             self._sweep_if_due()
+            self._run_schedules()
             task = NodeTask(self._loop, coroutine)
             self._run_until_idle()
         try:
@@ -101,6 +107,13 @@ class Node:
             if task.done() or next_s < until_s:
                 with suppress(RuntimeError):  # that caller's event loop is closed
                     wakeup.get_loop().call_soon_threadsafe(_wake, wakeup)
+
+    def _run_schedules(self) -> None:
+        """Enqueue the due runs. A polling timer, as in real nodes, would stop the test's clock ten times a second."""
+        sweep = NodeTask(self._loop, self._service.scheduler.sweep())
+        self._run_until_idle()
+        if sweep.done():  # otherwise this is a nested call
+            sweep.result()
 
     def _sweep_if_due(self) -> None:
         """Sweep the queues with ``gc=`` in their names if that is due. Real nodes do this in the background."""
@@ -125,7 +138,7 @@ class Node:
             sleeping.cancel()
             with self._lock:
                 del self._waiting[wakeup]
-                self._run_until_idle()
+                self._run_schedules()
 
 
 def _wake(wakeup: asyncio.Future[None]) -> None:

@@ -141,6 +141,7 @@ ProblemKind: TypeAlias = Literal[
     "node_lagging",  # a node runs but cannot serve, usually because it is far behind
     "node_warning",  # another problem of a node, such as a full disk or a wrong clock
     "no_worker",  # a queue has ready tasks, and its last worker has ended or its pool has none
+    "schedule_overdue",  # runs of schedules are due, and cannot be enqueued
     "workflows_blocked",  # workflows cannot continue without an operator, although they have not failed
     "tasks_retrying",  # tasks keep failing, and will be retried
     "tasks_failed",  # tasks have failed permanently

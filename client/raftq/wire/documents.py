@@ -132,6 +132,8 @@ class Task(TopLevelReply, kw_only=True):
         UNSET  # the same number for the tasks of a queue that were claimed as a batch
     )
     max_batch: int | UnsetType = UNSET  # the size of the largest batch that the task may join
+    schedule: str | UnsetType = UNSET  # of a run: the key of its schedule; "" for the one in code
+    scheduled_at: int | UnsetType = UNSET  # of a run: when it was due, or was triggered
     state: Open[JobState] | UnsetType = UNSET
     function: str | UnsetType = UNSET  # the work queue of a job or workflow, also after it has left
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key

@@ -45,10 +45,11 @@ class SearchRequest(Selection):
     followed by ``*``. ``text`` is searched in the key, value, result, steps and the errors
     and logs of all attempts, ignoring the case of ASCII letters, or is a whole id. ``since`` (inclusive) and ``until``
     (exclusive) apply to ``ended``. For the next page, repeat the request with ``cursor``. Only a search by ``id``
-    returns earlier attempts and steps.
+    returns earlier attempts and steps. ``schedule`` selects the runs of the schedules with that key, which may be empty.
     """
 
     path: QueuePath = ""
+    schedule: _Text | UnsetType = UNSET
     state: Literal["", "finished", "failed", "cancelled"] = ""
     since: TimeMs = 0
     until: TimeMs = 0
@@ -141,6 +142,8 @@ class RecordFields(Reply, kw_only=True):
     result_omitted: str = ""
     is_workflow: bool = False
     parent: str = ""
+    schedule: str | None = None
+    scheduled_at: int | None = None
 
 
 class Record(RecordFields, kw_only=True, omit_defaults=True):
@@ -152,7 +155,7 @@ class Record(RecordFields, kw_only=True, omit_defaults=True):
     cancelled the task, and ``reason`` says why. ``attempts`` has at most the last 100, oldest first. ``steps`` and
     ``signals`` have at most the first 500; if there are more, ``truncated`` names ``steps``.
     ``maps`` and ``signal_waits`` are those of its timeline. ``parent`` is the id of the workflow that has started it.
-    ``cursor`` is the position after the record.
+    ``schedule`` and ``scheduled_at`` are as in a task. ``cursor`` is the position after the record.
     """
 
     headers: dict[str, str] = field(default_factory=dict)

@@ -2,18 +2,16 @@
 
 from typing import Annotated, Final, Literal, TypeAlias
 
-from msgspec import UNSET, Meta, Raw, Struct, UnsetType, field
+from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import (
     ANONYMOUS,
     Claimant,
     Document,
-    DurationMs,
     Id,
     IdempotencyKey,
     JobState,
     Prefixes,
-    Priority,
     QueueName,
     QueuePath,
     Reply,
@@ -24,19 +22,13 @@ from raftq.wire.documents import (
     TimeMs,
     TopLevelReply,
 )
-from raftq.wire.durations import DAY_MS
-from raftq.wire.names import HISTORY_HEADER
 from raftq.wire.open_sets import Open
 from raftq.wire.queues import Queue, QueueSort, QueuesTotal
 
 MAX_IDS: Final = 1_000  # in one request
-# The task header that names the schedule of a run.
-SCHEDULE_HEADER: Final = "schedule"
-MAX_SEARCHED_RUNS: Final = 100  # of a queue's tasks, for a run that was requeued or forked
 FUNCTION_HEADER: Final = "function"  # the task header that names a function in a shared queue
 ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
 
-DateMs: TypeAlias = Annotated[int, Meta(ge=0, le=253_402_300_799_999)]  # up to the year 9999
 StateFilter: TypeAlias = Literal["", JobState]
 Outcome: TypeAlias = Literal[
     "cancelled", "cancel_requested", "deleted", "requeued", "unchanged", "refused", "not_found"
@@ -214,16 +206,7 @@ class ActionReply(TopLevelReply, kw_only=True):
     next: str | UnsetType = UNSET
 
 
-class NewJobRequest(Document):
-    """The fields of a request that makes a job from something stored."""
-
-    id: Id
-    claimant: Claimant = ANONYMOUS
-    dry_run: bool = False
-    idempotency_key: IdempotencyKey = ""
-
-
-class RerunRequest(NewJobRequest):
+class RerunRequest(Document):
     """Enqueue a new job like the one with ``id``. This needs ``read`` and ``insert``.
 
     The job must be kept as finished or cancelled, or have a record in the history. The new one gets its arguments, group,
@@ -231,13 +214,10 @@ class RerunRequest(NewJobRequest):
     The request is refused if the arguments include other jobs, or were not recorded in full.
     """
 
-
-class TriggerScheduleRequest(NewJobRequest):
-    """Enqueue the job of the schedule with ``id`` now. This needs ``read`` and ``insert``.
-
-    The schedule may be paused, and its next run keeps its time. One without overlap needs ``change``, and is refused while
-    its last job is unfinished.
-    """
+    id: Id
+    claimant: Claimant = ANONYMOUS
+    dry_run: bool = False
+    idempotency_key: IdempotencyKey = ""
 
 
 class NewJobReply(TopLevelReply, kw_only=True):
@@ -299,88 +279,3 @@ class BulkReply(TopLevelReply, kw_only=True):
     claimed: int
     before: int
     next: str | UnsetType = UNSET
-
-
-class ScheduleRequest(Document, kw_only=True):
-    """The fields that name a program's schedule."""
-
-    queue: QueueName
-    key: Annotated[str, Meta(min_length=1, max_length=256, pattern=r"^[^\x00]*\Z")]
-    group: Annotated[str, Meta(max_length=64)] = ""
-    claimant: Claimant = ANONYMOUS
-    dry_run: bool = False
-    idempotency_key: IdempotencyKey = ""
-
-
-class SetScheduleRequest(ScheduleRequest, kw_only=True):
-    """Create or replace the schedule with ``key`` of the job or workflow ``queue``, which is ``APP/FUNCTION``.
-
-    This needs ``insert`` and ``change`` on ``APP/schedules``. The app's Python workers enqueue the runs.
-
-    ``schedule`` is a cron expression in ``timezone``, or an interval such as ``15m``. No run is planned before ``start`` or
-    after ``end``, and each is delayed by up to ``jitter_ms``. Without ``overlap``, a run is skipped while the last one runs.
-
-    Each run gets ``arguments``, ``group``, ``priority``, ``keep_ms`` and ``expires_ms``. Without ``history``, it is not
-    recorded. ``arguments`` is an object, which the node does not compare with the function's parameters. ``meta`` is that
-    of a job header, and only the Python client sends it. Together they have at most 16 KiB.
-
-    A replaced schedule keeps its id, its pause and a run that is due. Its next run moves only if its times have changed.
-    The request is refused if the existing schedule has another group, or if the new one would never run.
-    """
-
-    schedule: Annotated[str, Meta(max_length=256)]
-    timezone: Annotated[str, Meta(max_length=64)] = "UTC"
-    arguments: Raw | UnsetType = UNSET
-    meta: Raw | UnsetType = UNSET
-    # The search for the next run takes longer with a longer jitter.
-    jitter_ms: Annotated[int, Meta(ge=0, le=7 * DAY_MS)] = 0
-    start: DateMs | UnsetType = UNSET
-    end: DateMs | UnsetType = UNSET
-    overlap: bool = True
-    priority: Priority = 0
-    keep_ms: DurationMs | UnsetType = UNSET
-    expires_ms: DurationMs | UnsetType = UNSET
-    history: bool = True
-
-
-class SetScheduleReply(TopLevelReply, kw_only=True):
-    """The id of the schedule's task, and the time of its next run, which is skipped if the schedule is paused."""
-
-    id: str
-    due: int
-
-
-class DeleteScheduleRequest(ScheduleRequest, kw_only=True):
-    """Delete the schedule with ``key`` of the function ``queue``. This needs ``delete`` on ``APP/schedules``.
-
-    Runs that are already enqueued are kept. With ``group``, the request is refused if the schedule has another group.
-    """
-
-
-class DeleteScheduleReply(TopLevelReply, kw_only=True):
-    """``deleted`` is false if there was no such schedule."""
-
-    deleted: bool
-
-
-class ScheduledJob(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The fields in the value of a schedule that the node needs to trigger it."""
-
-    queue: str
-    """The queue into which the jobs are inserted."""
-    overlap: bool = True
-    expires_ms: DurationMs | None = None
-    keep_ms: DurationMs | None = None
-    history: bool = True
-    last_job: str = ""  # the id of the job of the last run
-
-    def run_headers(self, schedule_id: str) -> dict[str, str]:
-        """Return the task headers of a run."""
-        return {SCHEDULE_HEADER: schedule_id} | ({} if self.history else {HISTORY_HEADER: "off"})
-
-    def problem_in(self, schedules: str) -> str:
-        """Return why the schedule cannot be in this queue, or "". Its author may not be allowed outside the app's path."""
-        path = schedules.rpartition("/")[0]
-        if self.queue.startswith(f"{path}/"):
-            return ""
-        return f"a schedule in {schedules} enqueues only below {path}/, not in {self.queue}"

@@ -7,7 +7,7 @@ Roles follow from names, because EntroQ's clients address these queues directly.
 
 - ``/shop/mail/err`` is its dead-letter queue.
 - ``/shop/mail/done/gc=0`` is its done queue. A task in any queue with ``gc=0`` has *ended*, and is only kept.
-- ``/shop/schedules`` has the schedules of its app.
+- ``/shop/raftq-schedules`` has the schedules of its app.
 
 A component of a path can have parameters: ``/sess=a;gc=1700000000/``. A backslash is dropped, and makes the next
 character plain text, also a slash or a semicolon. A name without the literal text ``gc=`` has no ``gc`` parameter.
@@ -25,7 +25,7 @@ Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
 
 _DEAD_LETTER_SUFFIX: Final = "/err"
 _DONE_SUFFIX: Final = "/done/gc=0"
-SCHEDULES_SUFFIX: Final = "/schedules"
+SCHEDULES_SUFFIX: Final = "/raftq-schedules"
 # The ``reason_code`` of a signal whose sender is a token.
 FROM_TOKEN: Final = "token"  # noqa: S105 - no secret
 FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records
@@ -67,6 +67,16 @@ def role_of(queue: str) -> Role:
     if queue.endswith(_DEAD_LETTER_SUFFIX):
         return "dead_letter"
     return "schedules" if queue.endswith(SCHEDULES_SUFFIX) else "work"
+
+
+def is_for_schedules(queue: str) -> bool:
+    """Return whether only nodes may write a queue: it has schedules, or a requeue could take its tasks to such a queue."""
+    return SCHEDULES_SUFFIX in queue
+
+
+def schedules_queue(function: str) -> str:
+    """Return the queue that stores the schedules of the function ``APP/FUNCTION``."""
+    return function.rpartition("/")[0] + SCHEDULES_SUFFIX
 
 
 def work_queue_of(queue: str, origin: str = "") -> str:

@@ -42,11 +42,16 @@ class Claims:
 
         With ``ready``, which are some of the queues, claim only from those, and hardly wait.
 
-        The retry is abandoned if this call is cancelled, or if the caller has dropped one of its queues.
+        The retry is abandoned if this call is cancelled, or if the caller has dropped one of its queues. Without queues,
+        it only notices an outage.
 
         Raises:
             RaftqError: the claim has failed. The caller backs off before it calls again.
         """
+        if not queues:
+            await self._client.time()
+            await self._client.clock.sleep(self._wait_s)
+            return []
         claim, self._unresolved = self._unresolved, None
         if claim is None or not set(claim.queues) <= set(queues):
             claim = _Claim(ready or queues, limit)

@@ -558,7 +558,7 @@ class TaskRun:
 
     def _on_store_full(self, completion: Completion, error: Overloaded) -> None:
         """Count an attempt if a result has no room. After any other commit, release the task, to run again later."""
-        if completion.kind == "done" and self._config.counts_refused_results:
+        if completion.kind == "done":
             failure = RetryError(f"the function has run, but its commit was refused: {error}")
             self._commit(self._config.policy.retry_or_move(self.lease.newest_task(), failure))
         else:

@@ -55,8 +55,6 @@ class QueueConfig:
     timeout_s: float | None
     takes_batches: bool = False  # see :mod:`raftq.worker.batches`
     calls: CallHistory = field(default_factory=CallHistory)
-    counts_refused_results: bool = True
-    """Whether a run counts as an attempt if a full store or queue refuses its result, so that ``attempts`` limits runs."""
     follows_changes: bool = False
     """Whether a run continues after another client has changed its task, as that of a job does. Otherwise it is lost."""
     log_level: int | None = None

@@ -118,8 +118,8 @@ export class Client<App = AnyApp> {
   }
 
   /**
-   * Creates or replaces the function's schedule with this key, and returns the time of its next run. `schedule` is a
-   * cron expression, or an interval such as `15m`. The app's Python workers enqueue the runs.
+   * Creates or replaces the function's schedule with this key, and returns the time of its next run: null if it is
+   * paused, or has no further runs and is deleted. `schedule` is a cron expression, or an interval such as `15m`.
    */
   async schedule<F extends keyof App & string>(
     name: F,
@@ -127,7 +127,7 @@ export class Client<App = AnyApp> {
     schedule: string,
     args: Args<App, F>,
     options: ScheduleOptions = {},
-  ): Promise<Date> {
+  ): Promise<Date | null> {
     checkOptions(options, SCHEDULE);
     const { timezone, overlap, start, end, jitterMs } = options;
     const fields: wire.SetScheduleRequest = {
@@ -142,7 +142,8 @@ export class Client<App = AnyApp> {
       end: wholeMs(end),
       jitter_ms: wholeMs(jitterMs),
     };
-    return new Date((await this.#transport.call<wire.SetScheduleReply>("POST", "/v1/schedules", fields, options)).due);
+    const { due } = await this.#transport.call<wire.ScheduleReply>("POST", "/v1/schedules", fields, options);
+    return due === null ? null : new Date(due);
   }
 
   /** Deletes a schedule, and returns whether it existed. With `group`, another group's schedule is refused. */

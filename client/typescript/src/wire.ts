@@ -115,7 +115,7 @@ export type RenewReply = { renewed: Task[] };
 export type ActionReply = { results: { outcome: string; detail?: string }[] };
 export type StartWorkflowReply = { id: string; duplicate: boolean };
 export type DeliveryReply = { accepted: boolean; state?: string; reason?: string; reply?: unknown };
-export type SetScheduleReply = { due: number };
+export type ScheduleReply = { due: number | null };
 export type DeleteScheduleReply = { deleted: boolean };
 export type StreamReply = { events: StreamEvent[]; cursor: number };
 

@@ -94,6 +94,8 @@ class OptionalFields(NamedTuple):
     batch: Count = 0  # the number of the batch in which it was claimed; see ``handlers/batches``
     max_batch: Count = 0  # the size of the largest batch that it may join; 0 means any
     not_kept: bool = False  # whether it has declined the ``keep_ms`` of its function's record
+    schedule: str = ""  # of a run; see ``schedule_name``. Only the service sets it
+    scheduled_at: Moment = 0  # when that run was due
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -115,7 +117,10 @@ _NEEDS: Final = OptionalFields._fields.index("needs")
 _BATCH: Final = OptionalFields._fields.index("batch")
 _JOB_HEADER: Final = OptionalFields._fields.index("job_header")
 _RESULT: Final = OptionalFields._fields.index("result")
-_INSERTED: Final = ("expires_ms", "keep_ms", "headers", "key", "after_needs", "job_header", "not_kept")  # fmt: skip
+_SCHEDULE: Final = OptionalFields._fields.index("schedule")
+_INSERTED: Final = (
+    "expires_ms", "keep_ms", "headers", "key", "after_needs", "job_header", "not_kept", "schedule", "scheduled_at",
+)  # fmt: skip
 _SET_BY_MACHINE: Final = [_POSITIONS[name] for name in _POSITIONS if name not in _INSERTED]
 SIDE_VALUES: Final = ("job_header", "result")
 """The optional fields that are treated like a task's value: they may be on disk, so only their length is known."""
@@ -220,17 +225,27 @@ def needs_of(optional: Sequence[Any]) -> str:
     return optional[_NEEDS] if len(optional) > _NEEDS else ""
 
 
+def schedule_name(function: str, key: str) -> str:
+    """Return the field ``schedule`` of a run. With the function, no task that is moved in from elsewhere counts as one."""
+    return f"{function} {key}"
+
+
+def schedule_of(optional: Sequence[Any]) -> str:
+    """Return ``schedule`` among the optional fields of a task; "" if it is no scheduled run."""
+    return optional[_SCHEDULE] if len(optional) > _SCHEDULE else ""
+
+
 def expires_ms_of(optional: Sequence[Any]) -> int:
     """Return ``expires_ms`` among the optional fields of a task."""
     return optional[0] if optional else 0
 
 
 def optional_bytes(optional: Sequence[Any]) -> int:
-    """Return how much the optional fields of a task add to the size of the store: its contents, key and needs."""
+    """Return how much the optional fields of a task add to the size of the store: its contents, key, needs and schedule."""
     if len(optional) <= _NEEDS:
         return content_bytes(optional) + len(key_of(optional))
     need_bytes: int = NEED_BYTES * optional[_NEEDS].count(" ")
-    return content_bytes(optional) + len(optional[_KEY]) + need_bytes
+    return content_bytes(optional) + len(optional[_KEY]) + need_bytes + len(schedule_of(optional))
 
 
 def with_fields(optional: Sequence[Any], **fields: Any) -> OptionalTuple:

@@ -60,7 +60,8 @@ class Tasks(NamedTuple):
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
     lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result is the
-    latest use of that key of ``queue``, in whichever queue it is now. Result: ``list[TaskRow]``.
+    latest use of that key of ``queue``, in whichever queue it is now. With ``schedule``, it is the runs in ``queue`` of
+    its schedule with that key, oldest first. Result: ``list[TaskRow]``.
 
     The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
     """
@@ -73,6 +74,7 @@ class Tasks(NamedTuple):
     state: str = ""
     key: str = ""
     max_value_bytes: int = ANY_SIZE
+    schedule: str | None = None
 
 
 MAX_PAGE_BYTES: Final = 2**20
@@ -234,6 +236,10 @@ class Collectables(NamedTuple):
     malformed: int
 
 
+class DueSchedules(NamedTuple):
+    """Up to 1,000 queues with a claimable schedule. Result: ``tuple[str, ...]``, or None if there are no schedules."""
+
+
 class Digest(NamedTuple):
     """The digest of the whole state. Result: ``str`` (32 hexadecimal digits)."""
 
@@ -266,5 +272,6 @@ Query: TypeAlias = (
     | Workflows
     | DeadChildren
     | Collectable
+    | DueSchedules
     | Digest
 )

@@ -70,6 +70,8 @@ class RequestHeader(NamedTuple):
             checks against the queues of existing tasks. None if the token may do this in every queue.
         by: in a modification, the client that acts on behalf of the claimant, for example to cancel the claimant's
             task. Events show this name, and the task does not count as done by its holder.
+        is_scheduler: whether the scheduler or a verb for schedules sends it; see ``handlers/schedules``. No client can
+            set this.
         ceilings: the storage limits within which the operation must stay.
     """
 
@@ -78,6 +80,7 @@ class RequestHeader(NamedTuple):
     token: str = ""
     grants: Sequence[tuple[str, Number]] | None = None
     by: str = ""
+    is_scheduler: bool = False
     ceilings: Ceilings | tuple[()] = ()
 
     @property

@@ -87,6 +87,8 @@ class Details(Struct, omit_defaults=True):
     maps: list[TimelineMap] = field(default_factory=list)
     signal_waits: list[SignalWait] = field(default_factory=list)
     parent: str = ""
+    schedule: str | None = None
+    scheduled_at: int | None = None
     job_header: str = ""  # as JSON
     log: str = ""
 
@@ -159,6 +161,9 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
         fields = OptionalFields(*task.optional)
         key, details.headers = fields.key, _headers(fields.headers, details)
         details.parent = fields.parent
+        if fields.schedule:
+            details.schedule = fields.schedule.partition(" ")[2]
+            details.scheduled_at = fields.scheduled_at
         if fields.cancelled and state_of(task, task.modified) == "failed":  # a workflow's child
             outcome, error = FAILED, task.err
         elif fields.cancelled:

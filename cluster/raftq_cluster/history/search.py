@@ -157,6 +157,7 @@ def _has_text(row: Row, text: str) -> bool:
         row.key,
         details.by,
         details.reason,
+        details.schedule or "",
         row.task_group,
         _LOG_LABELS.sub("", details.log),
         *details.headers.values(),
@@ -250,6 +251,7 @@ def records(
     filter_ = filter_of(replace(request, text=""), outcome)
     if request.text:
         filter_.others.append(_task_may_have_text(request.text))
+    filter_.others.extend(_may_be_run(request))
     if readable is not None:
         filter_.others.append(in_queues(readable))
     if request.since:
@@ -266,13 +268,26 @@ def records(
         for row in rows:
             if chars >= MAX_PAGE_CHARS:
                 return page, _cursor_of(page[-1][-1])
-            if not (yield from _task_has_text(row, request)):
+            if not (_is_run(row, request) and (yield from _task_has_text(row, request))):
                 continue
             earlier = (yield from _earlier_attempts(row)) if request.id and row.claims else []
             page.append([*earlier, row])
             chars += sum(map(_chars_of, page[-1]))
         if before is None or len(page) == request.limit or time.monotonic() >= deadline_s:
             return page, before
+
+
+def _may_be_run(request: SearchRequest) -> list[Condition]:
+    """Return the condition for a search's ``schedule``, which some other rows meet too. :func:`_is_run` decides."""
+    if not isinstance(key := request.schedule, str):
+        return []
+    return [("details LIKE ? ESCAPE '!'", [_like_pattern(f'"schedule":"{_in_json(key)}"')])]
+
+
+def _is_run(row: Row, request: SearchRequest) -> bool:
+    """Return whether a record has the schedule that a search may ask for."""
+    key = request.schedule
+    return not isinstance(key, str) or json.decode(row.details, type=Details).schedule == key
 
 
 def open_attempts(

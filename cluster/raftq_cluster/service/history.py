@@ -229,6 +229,8 @@ def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
         maps=details.maps if with_steps else [],
         signal_waits=details.signal_waits if with_steps else [],
         parent=details.parent,
+        schedule=details.schedule,
+        scheduled_at=details.scheduled_at,
     )
 
 

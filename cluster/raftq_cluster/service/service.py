@@ -68,6 +68,7 @@ from raftq_cluster.service.queue_gc import Collector
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.schedules.scheduler import Scheduler
 from raftq_cluster.service.waiters import Waiters
 from raftq_cluster.service.workers import without_outdated
 
@@ -150,6 +151,8 @@ class Service:
         self._use(
             ServiceState(backend, limits or Limits(), ids or id_source(), history, self.submit)
         )
+        self.scheduler = Scheduler(backend, self)
+        self.warning_sources.append(partial(warnings_of, self.scheduler.failure))
 
     def _use(self, state: ServiceState) -> None:
         """Work on this state. Its parts that are never replaced get shorter names."""
@@ -181,10 +184,11 @@ class Service:
         self._feed.window.has_quotas = True
 
     async def start(self) -> None:
-        """Start the backend and the collector of expired queues. Errors of the backend propagate."""
+        """Start the backend, the collector of expired queues and the scheduler. Errors of the backend propagate."""
         self.register_callbacks()
         await self._backend.start()
         self.collector.start()
+        self.scheduler.start()
 
     def register_callbacks(self) -> None:
         """Have the backend report the outcomes of waiting claims, events and outages. :meth:`start` calls this."""
@@ -211,6 +215,7 @@ class Service:
     async def stop(self) -> None:
         """Drain, then stop the backend. Idempotent."""
         self.drain()
+        await self.scheduler.stop()
         await self.collector.stop()
         await self._backend.stop()
         await self.shared.history.stop()

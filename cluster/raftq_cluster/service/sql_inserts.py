@@ -10,11 +10,13 @@ from msgspec import Raw
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import MalformedError, decode
+from raftq.wire.names import is_for_schedules
 from raftq_cluster.backends.api import InboxTask, Load
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.features import feature_refusal
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
+from raftq_cluster.core.handlers.schedules import RESERVED
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.requests import modify_of
@@ -66,7 +68,9 @@ class SqlInsertValidator:
         modify = modify_of(self, wire.ModifyRequest(inserts=[document]))
         (insert,) = modify.inserts
         granted = permissions.INSERT | (permissions.CHANGE if task.may_change else 0)
-        refused = feature_refusal(modify, log_format)
+        refused = (
+            RESERVED if is_for_schedules(insert.queue) else feature_refusal(modify, log_format)
+        )
         for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
             if queue != insert.queue or not permission & granted:
                 refused = forbidden(permission, queue)

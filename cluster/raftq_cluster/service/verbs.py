@@ -62,8 +62,8 @@ from raftq_cluster.service.diagnostics.workflow_reports import (
 )
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
-from raftq_cluster.service.jobs import actions, bulk, listing, schedules
-from raftq_cluster.service.jobs.rerun import enqueue_new_job
+from raftq_cluster.service.jobs import actions, bulk, listing
+from raftq_cluster.service.jobs.rerun import rerun
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace, check_queue
 from raftq_cluster.service.protocol import jobs, requests, responses
@@ -75,6 +75,7 @@ from raftq_cluster.service.protocol.long_replies import (
 )
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
+from raftq_cluster.service.schedules import verbs as schedules
 from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
 from raftq_cluster.service.workflows import actions as workflow_actions
 from raftq_cluster.service.workflows import listing as workflow_listing
@@ -622,10 +623,14 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("jobs", partial(listing.jobs, _call_by_name), LOCAL),
     AsyncVerb("job_counts", partial(listing.job_counts, _call_by_name), LOCAL),
     AsyncVerb("cancel", partial(actions.cancel, _call_by_name), LOCAL),
-    AsyncVerb("rerun", partial(enqueue_new_job, _call_by_name), LOCAL),
+    AsyncVerb("rerun", partial(rerun, _call_by_name), LOCAL),
     AsyncVerb("set_schedule", partial(schedules.set_schedule, _call_by_name), LOCAL),
     AsyncVerb("delete_schedule", partial(schedules.delete_schedule, _call_by_name), LOCAL),
-    AsyncVerb("trigger_schedule", partial(enqueue_new_job, _call_by_name), LOCAL),
+    AsyncVerb("pause_schedule", partial(schedules.pause_or_resume, _call_by_name), LOCAL),
+    AsyncVerb("resume_schedule", partial(schedules.pause_or_resume, _call_by_name), LOCAL),
+    AsyncVerb("trigger_schedule", partial(schedules.trigger_schedule, _call_by_name), LOCAL),
+    AsyncVerb("schedule", partial(schedules.get_schedule, _call_by_name), LOCAL),
+    AsyncVerb("schedules", partial(schedules.list_schedules, _call_by_name), LOCAL),
     AsyncVerb("requeue", partial(actions.requeue, _call_by_name), LOCAL),
     # Stored data.
     AsyncVerb(

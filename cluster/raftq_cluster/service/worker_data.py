@@ -2,7 +2,7 @@
 
 Workers and clients believe these things, so a client that may only enqueue must not be able to produce them:
 
-- The tasks in some queues: finished jobs with their results, and schedules. The state machine
+- The tasks in some queues: finished jobs with their results. The state machine
   knows these queues (``core.tables.task_state``), because a move can fill them too.
 - The docs in a namespace such as ``APP/raftq-functions``, in which a component begins with ``raftq-``: the records of
   functions, and the bindings, results and schedules of adapters. Also the definitions of SQS queues.

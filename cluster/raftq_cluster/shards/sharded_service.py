@@ -41,6 +41,7 @@ class ShardedService(Service):
 
     def __init__(self, own: Service, router: Router, server: ShardServer, mover: Mover) -> None:
         self._use(own.shared)
+        self.scheduler = own.scheduler
         self._mover = mover
         self._router = router
         self._server = server

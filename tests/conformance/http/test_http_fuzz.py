@@ -149,7 +149,8 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
             return given & {"queue", "path"} != {"queue"} and (
                 given & {"queue", "path", "group"} != {"path", "group"}
             )
-        case "/v1/schedules/delete":  # needs a function, and the group of any existing schedule
+        case path if path.startswith("/v1/schedule") and path != "/v1/schedules":
+            # These need a function, and the group of any existing schedule.
             return "group" in given or not re.search("/[^/]+$", str(fields.get("queue")))
         case "/v1/history/delete":
             return "path" in given or not given & {"queue", "id", "key", "text"}

@@ -11,8 +11,10 @@ from tests.support.in_process import node as nodes
 from tests.support.in_process.shard_pair import client_of, joined_shards
 
 from raftq import AsyncClient, Insert, InvalidRequest
+from raftq.jobs.scheduling.in_code import send
 from raftq.model.task_logs import Append
 from raftq.wire import documents as wire
+from raftq.wire.schedule_documents import SetScheduleRequest
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends import task_pages
 from raftq_cluster.backends.api import UNKNOWN
@@ -81,7 +83,7 @@ async def test_jobs_pages_through_the_functions_under_a_path(shop, monkeypatch):
     await shop.add("blocked", queue="/shopping/mail", after=["scheduled"])
     await shop.client.cancel(id="cancelled")
     await shop.add("other", queue="/shopping/mail")
-    await shop.client.put("/shop/schedules")
+    await send(SetScheduleRequest(queue=MAIL, key="k", schedule="@yearly"), shop.client)
     for filter_, expected in [
         ({"path": "/shop"}, "abcde"),
         ({"path": "/shop/", "state": "waiting"}, "de"),
@@ -98,7 +100,7 @@ async def test_jobs_pages_through_the_functions_under_a_path(shop, monkeypatch):
     counts = await shop.client.job_counts("/shop", exact="/shopping/mail")
     assert astuple(counts[-1])[1:9] == (1, 1, 1, 1, 1, 0, 0, 1)
     assert [(row.name, row.waiting, row.failed) for row in counts] == [
-        ("/shop/admin/report", 2, 0), (MAIL, 0, 3), ("/shop/schedules", 1, 0), ("/shopping/mail", 1, 0),
+        ("/shop/admin/report", 2, 0), (MAIL, 0, 3), ("/shop/raftq-schedules", 0, 0), ("/shopping/mail", 1, 0),
     ]  # fmt: skip
 
 

@@ -109,7 +109,7 @@ async def traces_of(client: raftq.AsyncClient, shop: str) -> dict[str, list[Any]
     groups = [it for queue in queues for it in await client.groups(queue) if it.name == shop]
     return {
         "tasks": tasks,
-        "schedules": [it for it in tasks if it.queue == "/shop/schedules"],
+        "schedules": [it for it in tasks if it.queue == "/shop/raftq-schedules"],
         "records": [it for it in (await client.search_history()).records if it.group == shop],
         "workflows": [it for it in await client.workflows() if it.group == shop],
         "failures": await client.failures(group=shop),

@@ -206,16 +206,15 @@ def lacking(rule: Rule, permissions: frozenset[str], *, everywhere: bool) -> Req
 def placed(request: Any, place: str) -> Any:
     """Write the names of one place into a request."""
     names = {"Q": f"{place}/q", "R": f"{place}/r", "T": f"t{place[1:]}", "H": f"h{place[1:]}"}
-    names |= {"D": f"d{place[1:]}", "F": f"f{place[1:]}", "S": f"s{place[1:]}"}
+    names |= {"D": f"d{place[1:]}", "F": f"f{place[1:]}"}
     written = json.dumps(request)
-    return json.loads(re.sub(r"\b[QRTHDFS]\b(?!\.)", lambda found: names[found[0]], written))
+    return json.loads(re.sub(r"\b[QRTHDF]\b(?!\.)", lambda found: names[found[0]], written))
 
 
 async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
     workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {}}
-    schedule = {"queue": "Q", "schedule": "1h", "overlap": True}
     documents = (
         ("configure", {"pattern": "Q", "history_ms": 10**9}),
         ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
@@ -225,7 +224,7 @@ async def fill(node: Any, place: str) -> None:
         # A random id, once deleted, could raise the first version of a later task.
         ("modify", {"inserts": [{"queue": "Q", "id": f"a{place[1:]}", "after": ["T"]}]}),
         ("modify", {"doc_inserts": [{"namespace": "Q", "id": "D", "key": "k"}]}),
-        ("modify", {"inserts": [{"queue": f"{place}/schedules", "id": "S", "value": schedule}]}),
+        ("set_schedule", {"queue": "Q/s", "key": "k", "schedule": "1h"}),
         ("claim", {"queues": ["Q/none"], "claimant": "w", "wait_ms": 1}),
         ("configure", {"pattern": "Q", "max_tasks": 99}),
     )

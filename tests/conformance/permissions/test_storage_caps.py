@@ -28,6 +28,7 @@ STORES_NOTHING: Final = {
     "claim", "renew", "forget", "configure", "configure_group", "pause_group", "resume_group", "add_member", "remove_member", "ban_member",
     "promote_member", "replace_member", "transfer", "upgrade_cluster", "verify", "move_prefix",
     "fork_workflow", "cancel", "requeue", "delete_tasks", "move_tasks", "delete_schedule",  # they only call ``modify``
+    "pause_schedule", "resume_schedule",  # they only set a flag
 }  # fmt: skip
 
 
@@ -66,7 +67,7 @@ REQUESTS: Final[dict[str, tuple[str, Callable[[int], dict[str, Any]]]]] = {
     "signals with start": ("signal_workflow", lambda n: {"workflow": FLOW, "key": str(n), "name": "go", "value": LARGE, "start": {}}),
     "reruns": ("rerun", lambda _: {"id": "kept"}),
     "schedules": ("set_schedule", lambda n: {"queue": "/blog/a", "key": str(n), "schedule": "1h", "arguments": {"a": LARGE[:15_000]}}),
-    "triggers": ("trigger_schedule", lambda _: {"id": "schedule"}),
+    "triggers": ("trigger_schedule", lambda _: {"queue": "/blog/a", "key": "0"}),
     "locks": ("claim_docs", lambda n: {"sets": [{"namespace": "/blog/a", "key": f"{n} {key:250}"} for key in range(45)]}),
     "deletions": ("delete_history", lambda _: {"queue": "/blog/a", "key": "\x01" * 1_024, "text": "\x01" * 1_024}),
 }  # fmt: skip
@@ -119,14 +120,7 @@ async def test_repeated_requests_stay_within_cap(
             )
             assert await ask(blog, "modify", kept) == "ok"
         if verb == "trigger_schedule":
-            value = {
-                "queue": "/blog/a",
-                "schedule": "1h",
-                "overlap": True,
-                "arguments": {"a": LARGE[:15_000]},
-            }
-            schedule = inserting(queue="/blog/schedules", id="schedule", value=value)
-            assert await ask(blog, "modify", schedule) == "ok"
+            assert await ask(blog, "set_schedule", REQUESTS["schedules"][1](0)) == "ok"
         calls = [ask(blog, verb, document(number)) for number in range(COUNT)]
         answers = await asyncio.gather(*calls) if is_pipelined else [await one for one in calls]
         assert "ok" in answers

@@ -358,6 +358,11 @@ async def test_insert_follows_the_value_limit_of_the_nodes(database, person):
             await insert(person, "/a", b"123456", schema=database.schema)
 
 
+async def test_insert_refuses_the_queue_of_schedules(database, app):
+    with pytest.raises(asyncpg.InvalidParameterValueError, match="reserved for schedules"):
+        await app.fetchval(f"SELECT {database.schema}.insert('/shop/raftq-schedules', '1')")
+
+
 @pytest.mark.parametrize(
     ("queue", "header", "is_allowed"),
     [

@@ -10,6 +10,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Route, expect
 from tests.support.apps.web_shop import HOSTILE, WAIT_MS, Shop
 from tests.support.auth.tokens import secret_of
+from tests.support.client.schedules import set_schedule
 
 from raftq import Insert
 from raftq.wire import export_file
@@ -62,43 +63,18 @@ def test_task_page_explains_and_requeues_failed_task(shop: Shop) -> None:
 
 
 def test_schedules_page_lists_failed_schedule_first(shop: Shop) -> None:
-    failed = shop.failed_task("/shop/settle")
-    value = {"queue": "/shop/settle", "schedule": "15m", "timezone": "UTC", "last_job": failed.id}
-    schedule = shop.client.put("/shop/schedules", value, delay="2h")
+    set_schedule(shop.client, "/shop/settle", overlap=False)
+    shop.client.trigger_schedule("/shop/settle")
+    (failed,) = shop.client.claim("/shop/settle")
+    shop.client.modify(
+        changes=[failed.change(queue="/shop/settle/err", delay=0, err="KeyError: 1")]
+    )
     page = shop.open("schedules.html")
     expect(page.locator("h1")).to_have_text("settle failed on the last run")
     expect(page.get_by_role("link", name="failed", exact=True)).to_have_attribute(
         "href", f"task.html?id={failed.id}"
     )
-    shop.client.delete(schedule)
-    page.context.close()
-    assert shop.errors == []
-
-
-def test_schedules_page_reports_malformed_schedule_and_shows_others(shop: Shop) -> None:
-    good = {"queue": "/shop/report", "schedule": "1h"}
-    odd = [
-        5,
-        None,
-        {"queue": 5, "schedule": 7},
-        {"queue": "a b", "schedule": "1h"},
-        {"queue": "/x"},
-    ]
-    odd += [
-        good | {"schedule": {"a": 1}},
-        good | {"last_job": ["x"], "timezone": {}, "arguments": 5},
-    ]
-    tasks = shop.client.put_many(Insert("/odd/schedules", value, delay="1h") for value in odd)
-    # Too long for one response.
-    for _ in range(65):
-        tasks.append(shop.client.put("/odd/schedules", "x" * 1_040_000, delay="2h"))
-    page = shop.open("index.html")
-    expect(page.locator(".next tr")).to_contain_text(["report"] * 2 + ["invalid schedule"] * 3)
-    page.goto(f"{shop.node.http_url}/ui/schedules.html")
-    expect(page.locator(".schedules tbody tr")).to_have_count(2)
-    expect(page.locator(".invalid tbody tr")).to_have_count(71)
-    expect(page.locator(".invalid")).to_contain_text("queue=5, schedule=7")
-    shop.client.delete(*tasks)
+    shop.client.delete_schedule("/shop/settle")
     page.context.close()
     assert shop.errors == []
 

@@ -7,13 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_THREE
 
-from raftq import App, AsyncClient, Insert, Job, JobFailed
+from raftq import App, AsyncClient, Job, JobFailed
 from raftq.client.sync_client import bridge_of
-from raftq.jobs.scheduling.scheduler import ScheduleTask
 from raftq.wire.names import done_queue
 from raftq_cluster.service.jobs.actions import PAGE_TASKS
 
@@ -92,11 +90,11 @@ async def check_ticks(cluster: ClusterProcess) -> None:
     """See that a schedule has one job for each time, while workers compete and nodes are killed."""
     app = App("/clock", cluster.text_url(), timeout="60s")
 
-    @app.job(schedule="100ms", expires="1h", keep="1h")
-    def tick(due: int = 0) -> None: ...
+    @app.job(schedule="1s", expires="1h", keep="1h")
+    def tick() -> None: ...
 
     async with workers_of(app):
-        for count in (5, 15):
+        for count in (1, 3):
             while sum([1 async for _ in app.ajobs("finished")]) < count:
                 await asyncio.sleep(0.05)
             await restart_leader(cluster)
@@ -104,19 +102,9 @@ async def check_ticks(cluster: ClusterProcess) -> None:
     jobs = await bridge_of(client).arun(
         lambda client: client.tasks(f"{tick.queue}/done/gc=0", limit=10_000)
     )
-    due = [job.value["due"] for job in jobs]
-    assert len(due) == len(set(due)) >= 15
-    assert {ms % 100 for ms in due} == {0}
-
-
-@pytest.fixture(autouse=True)
-def _jobs_name_their_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    job_of = ScheduleTask.job
-
-    def job_with_due(schedule: ScheduleTask, *arguments: Any) -> Insert | None:
-        return job_of(replace(schedule, arguments={"due": schedule.due}), *arguments)
-
-    monkeypatch.setattr(ScheduleTask, "job", job_with_due)
+    due = [job.scheduled_at or 1 for job in jobs]
+    assert len(due) == len(set(due)) >= 3
+    assert {ms % 1_000 for ms in due} == {0}
 
 
 def test_schedule_fires_once_per_tick_across_leader_kills(cluster: ClusterProcess) -> None:

@@ -7,6 +7,7 @@ import pytest
 from playwright.sync_api import sync_playwright
 from tests.support.apps.web_shop import HOSTILE, Shop, launch_browser
 from tests.support.auth.tokens import secret_of, write_tokens
+from tests.support.client.schedules import set_schedule
 from tests.support.processes.node import NodeProcess
 
 from raftq import Client, Credentials, Insert
@@ -23,8 +24,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         sync_playwright() as playwright,
     ):
         browser = launch_browser(playwright)
-        schedule = {"queue": "/shop/report", "schedule": "0 3 * * *", "timezone": "Europe/Berlin"}
-        client.put("/shop/schedules", schedule, delay="1h")
+        set_schedule(client, "/shop/report", "0 3 1 1 *", timezone="Europe/Berlin")
         client.put_many(Insert("/shop/mail", {"to": HOSTILE}) for _ in range(3))
         client.configure("/shop/mail", max_running=1)
         client.claim("/shop/mail", lease="10m")

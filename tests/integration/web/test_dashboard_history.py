@@ -3,18 +3,20 @@
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 from tests.support.apps.web_shop import HOSTILE, TRACEBACK, Shop
+from tests.support.client.schedules import set_schedule
 
 
 def test_history_page_finds_customer_and_runs_record_again(shop: Shop) -> None:
     client = shop.client
     client.configure("/past/*", history="7d")
-    for customer in ("ada@example.org", "bob@example.org"):
-        client.put("/past/order", {"to": customer, "note": HOSTILE})
+    client.put("/past/order", {"to": "ada@example.org", "note": HOSTILE})
+    set_schedule(client, "/past/order", overlap=False)
+    for is_run in (False, True):
+        if is_run:
+            client.trigger_schedule("/past/order")
         (task,) = client.claim("/past/order")
         client.modify(changes=[task.change(attempt=1, err=TRACEBACK, delay=0)])
         client.delete(*client.claim("/past/order"))
-    value = {"queue": "/past/order", "schedule": "15m", "last_job": task.id}
-    schedule = client.put("/past/schedules", value, delay="2h")
 
     page = shop.open("schedules.html")
     expect(page.get_by_role("row", name="order")).to_contain_text("took")
@@ -39,7 +41,8 @@ def test_history_page_finds_customer_and_runs_record_again(shop: Shop) -> None:
     expect(page.locator(".summary")).to_contain_text("waiting")
     (again,) = client.claim("/past/order")
     assert again.value == {"to": "ada@example.org", "note": HOSTILE}
-    client.delete(again, schedule)
+    client.delete(again)
+    client.delete_schedule("/past/order")
     expect(page.locator(".breadcrumb")).to_contain_text(
         "History"
     )  # the page follows the job to its record

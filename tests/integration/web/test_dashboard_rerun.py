@@ -3,6 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 from tests.support.apps.web_shop import Shop
+from tests.support.client.schedules import set_schedule
 
 from raftq import Insert
 
@@ -40,8 +41,7 @@ def test_rerun_refuses_job_among_the_arguments(shop: Shop) -> None:
 
 
 def test_trigger_does_not_overlap_and_shows_failing_run(shop: Shop) -> None:
-    schedule = {"queue": "/again/billing", "schedule": "0 3 1 6 *", "overlap": False}
-    shop.client.put("/again/schedules", schedule, delay="1h")
+    set_schedule(shop.client, "/again/billing", "0 3 1 6 *", overlap=False)
     page = shop.open("schedules.html")
     row = page.get_by_role("row", name="billing")
     for told in ("enqueued", "has not ended"):
@@ -55,15 +55,12 @@ def test_trigger_does_not_overlap_and_shows_failing_run(shop: Shop) -> None:
 
 
 def test_schedules_page_has_a_next_page_and_filters_by_group(shop: Shop) -> None:
-    value = {"queue": "/many/sync", "schedule": "1h"}
-    tasks = shop.client.put_many(
-        Insert("/many/schedules", value | {"key": f"k{n}"}, group=f"shop-{n}", delay="1h")
-        for n in range(103)
-    )
+    for n in range(103):
+        set_schedule(shop.client, "/many/sync", key=f"k{n}", group=f"shop-{n}")
     page = shop.open("schedules.html?text=/many/sync")
     page.get_by_role("link", name="Next page").click()
     expect(page.locator(".schedules tbody tr")).to_have_count(3)
     page.get_by_label("Group").fill("shop-4")
     page.keyboard.press("Enter")
     expect(page.locator(".schedules .row-link")).to_have_text(["sync (k4)"])
-    shop.client.delete(*tasks)
+    shop.client.delete(*shop.client.tasks("/many/raftq-schedules", limit=200))

@@ -46,6 +46,9 @@ MOVE: Final = (
     Requirement("insert", "R"),
     Requirement("change"),
 )
+SCHEDULE: Final = {"queue": "Q/s", "key": "k"}
+SCHEDULES: Final = "Q/raftq-schedules"
+ENQUEUES: Final = Requirement("insert", "Q/s")
 ENTRY: Final = {"claims": 0, "position": 0, "value": 1}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
@@ -126,14 +129,22 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "set_schedule": (
         Rule(
-            {"queue": "Q/f", "key": "k", "schedule": "1h"},
-            (Requirement("insert", "Q/schedules"), Requirement("change", "Q/schedules")),
+            {**SCHEDULE, "schedule": "1h"},
+            (Requirement("insert", SCHEDULES), Requirement("change", SCHEDULES), ENQUEUES),
         ),
     ),
-    "delete_schedule": (requires({"queue": "Q/f", "key": "k"}, "delete", "Q/schedules"),),
-    "trigger_schedule": (
-        Rule({"id": "S"}, (Requirement("read", is_told=False), Requirement("insert"))),
+    "pause_schedule": (requires(SCHEDULE, "change", SCHEDULES),),
+    "resume_schedule": (Rule(SCHEDULE, (Requirement("change", SCHEDULES), ENQUEUES)),),
+    "trigger_schedule": (Rule(SCHEDULE, (Requirement("read", SCHEDULES), ENQUEUES)),),
+    "delete_schedule": (
+        requires(SCHEDULE, "delete", SCHEDULES),
+        Rule(
+            {**SCHEDULE, "key": ""},
+            (Requirement("delete", SCHEDULES), Requirement("change", "Q/raftq-functions")),
+        ),
     ),
+    "schedule": (requires(SCHEDULE, "read", SCHEDULES),),
+    "schedules": (sees({"path": "Q"}),),
     "rerun": (Rule({"id": "F"}, (Requirement("read", is_told=False), Requirement("insert"))),),
     "requeue": (
         Rule(

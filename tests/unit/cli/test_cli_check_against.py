@@ -174,3 +174,22 @@ def book({flow}seats: pydantic.PositiveInt) -> None: ...
     assert ran.code == 1, ran
     assert "an argument is invalid: seats" in ran.out
     assert handle.id in ran.out
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("def mail(to: str)", "def mail(address: str)"),
+        ("def mail(", "def post("),
+        ("def order(flow, number: int)", "def order(flow, number: int, shop: str)"),
+    ],
+)
+def test_check_against_checks_the_arguments_of_schedules(check, old, new):
+    for queue in app.client.queues():
+        app.client.modify(deletes=[it.delete(force=True) for it in app.client.tasks(queue.name)])
+    mail.options(key="acme").schedule("@monthly", "ada")
+    order.options(key="acme").schedule("@monthly", 7)
+    ran = check((old, new))
+    assert (ran.code, ran.out.count("(schedules that could not run: 1, such as 'acme')")) == (2, 1)
+    del sys.modules["new_shop"]
+    assert check().code == 0

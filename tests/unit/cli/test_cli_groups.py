@@ -84,7 +84,7 @@ def test_rm_continues_within_and_across_queues(
     raftq: Raftq, client: Client, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(bulk, limit, 1)
-    client.put_many([Insert(name, {}, group="a") for name in ("/shop/a:b", "/shop/schedules")] * 12)
+    client.put_many([Insert(name, {}, group="a") for name in ("/shop/a:b", "/shop/z")] * 12)
     assert "26 tasks" in raftq("rm /shop --group a --dry-run").err
     assert raftq("rm /shop --group a --yes") == (0, "", "26 tasks deleted from /shop\n")
     assert raftq("rm /shop --group a --yes").code == NOTHING

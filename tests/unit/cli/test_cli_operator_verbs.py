@@ -344,7 +344,7 @@ def test_jobs_counts_by_function_and_state():
     counts = [
         JobCounts(name="/shop/mail", **states, queue=queue("/shop/mail", paused=True)),
         JobCounts(name="/shop/report", failed=1),
-        JobCounts(name="/shop/schedules", scheduled=1),
+        JobCounts(name="/shop/raftq-schedules", scheduled=1),
     ]
     client = RecordingClient(job_counts=counts)
     ran = invoke(client, "jobs", "/shop", "-o", "csv")
@@ -356,7 +356,7 @@ def test_jobs_counts_by_function_and_state():
 
 
 def test_jobs_lists_idle_functions_but_not_plain_queues():
-    served = ["/shop/mail", "/shop/schedules", "emails"]
+    served = ["/shop/mail", "/shop/raftq-schedules", "emails"]
     worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
     client = RecordingClient(job_counts=[JobCounts(name="emails")], workers=[worker])
     assert invoke(client, "jobs", "-o", "id").out == "/shop/mail\n"

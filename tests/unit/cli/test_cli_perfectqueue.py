@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from click.shell_completion import ShellComplete
 from tests.support.client.raftq_command import Opened, Ran, invoke
+from tests.support.client.schedules import set_schedule
 
 from raftq import App
 from raftq.cli.main import root
@@ -44,7 +45,7 @@ def test_jobs_submit_list_and_force_finish_work_together(queue):
     assert run(queue, "cancel-request", "k2").code == run(queue, "force_finish", "k1").code == 0
     assert run(queue, "force-finish", "k1").code == run(queue, "force-finish", "k3").code == 4
     with queue.client() as client:
-        client.put("/jobs/schedules", {"queue": "/jobs/mail", "schedule": "1h"})  # is no job
+        set_schedule(client, "/jobs/mail")  # is no job
     heads, *rows, count = run(queue, "-e", "development", "list").out.splitlines()
     assert heads == (
         "                           key            type               user             status"

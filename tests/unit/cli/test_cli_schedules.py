@@ -1,7 +1,6 @@
 """Schedules from the shell: shown with their next run, added, paused and deleted. Over the double of a cluster."""
 
 import json
-from dataclasses import replace
 from datetime import UTC, datetime
 from unittest.mock import AsyncMock
 
@@ -10,11 +9,11 @@ from tests.support.client.raftq_command import Opened, Ran, invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq import App, Schedule
-from raftq.jobs.definition import spec_of
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import START_MS
 from raftq.wire.diagnosis import Worker
 from raftq.wire.jobs import JobCounts
+from raftq.wire.schedule_documents import ScheduleReply
 
 app = App("/shop")
 ran: list[int] = []
@@ -39,16 +38,19 @@ def run(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
 def test_schedules_lists_next_run_time(jobs):
     jobs.advance()
     (shown,) = map(json.loads, run(jobs.queue).out.splitlines())
-    assert shown == {
-        "id": shown["id"], "job": "/shop/report", "next": "2023-11-14T23:00:00.000Z",
-        "schedule": "@daily", "timezone": "Europe/Berlin", "arguments": {}, "in_code": True, "err": "",
-        "key": "", "group": "", "priority": 0,
-    }  # fmt: skip
+    expected = {
+        "queue": "/shop/report",
+        "key": "",
+        "due": "2023-11-14T23:00:00.000Z",
+        "schedule": "@daily",
+    }
+    assert shown.items() >= expected.items()
     table = run(jobs.queue, "--path", "/shop", "-o", "table").out
     assert "2023-11-15 00:00:00 CET" in table
     assert run(jobs.queue, "--path", "/other").out == ""
+    app.client.configure("/shop/*", paused=True)
     jobs.queue.clock.jump(86_400_000)
-    assert "no worker has enqueued it yet" in run(jobs.queue, "-o", "table").out
+    assert "overdue" in run(jobs.queue, "-o", "table").out
 
 
 def test_schedules_add_previews_next_five_runs(jobs):
@@ -66,11 +68,14 @@ def test_schedules_add_previews_next_five_runs(jobs):
 
 
 def test_schedules_add_lists_known_functions_for_unknown_one(monkeypatch):
-    monkeypatch.setattr("raftq.client.schedules.set_schedule", AsyncMock(return_value="s"))
-    served = ["/shop/mail", "/shop/schedules", "emails"]
+    reply = ScheduleReply(due=START_MS, paused=False)
+    monkeypatch.setattr("raftq.jobs.scheduling.in_code.send", AsyncMock(return_value=reply))
+    served = ["/shop/mail", "emails"]
     worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
     counts = [JobCounts(name="/shop/report"), JobCounts(name="orders")]
-    client = RecordingClient(workers=[worker], job_counts=lambda path, **_: [] if path else counts)
+    client = RecordingClient(
+        workers=[worker], job_counts=lambda path, **_: [] if path else counts, schedules=[]
+    )
     told = invoke(client, "schedules", "add", "/shop/mial", "1h").err
     assert (
         "/shop/mial has no jobs and no known worker; known are /shop/mail, /shop/report\n" in told
@@ -78,50 +83,48 @@ def test_schedules_add_lists_known_functions_for_unknown_one(monkeypatch):
     assert "known" not in invoke(client, "schedules", "add", "/shop/mail", "1h").err
 
 
-@pytest.mark.parametrize("field", ["job", "id"])
-def test_schedules_pause_skips_runs_across_worker_restarts(jobs, field):
+@pytest.mark.parametrize("name", [("/shop/report",), ("/shop/report", ""), ("/shop",)])
+def test_schedules_pause_skips_runs_across_worker_restarts(jobs, name):
     jobs.advance()
-    name = json.loads(run(jobs.queue).out)[field]
-    paused = run(jobs.queue, "pause", name)
-    assert json.loads(paused.out)["next"] is None
+    assert run(jobs.queue, "pause", *name).err == "1 schedule paused\n"
     assert "paused" in run(jobs.queue, "-o", "table").out
     jobs.advance("3d")
     assert ran == []
-    run(jobs.queue, "resume", name)
+    run(jobs.queue, "resume", *name)
     jobs.advance("1d")
     assert ran == [0]
 
 
-def test_schedules_pause_names_unknown_schedule(jobs):
-    jobs.advance()
-    refused = run(jobs.queue, "pause", "/shop/report", "report")
-    assert refused.code == 4
-    assert "there is no schedule report; raftq schedules lists them" in refused.err
-    assert json.loads(run(jobs.queue).out)["next"]
+def test_schedules_pause_selects_one_schedule_by_key(jobs):
+    for key in "ab":
+        report.options(key=key).schedule("1h")
+    assert run(jobs.queue, "pause", "/shop/report", "c").code == 4
+    assert (
+        run(jobs.queue, "pause", "/shop/report", "--dry-run").err
+        == "dry run: 2 schedules would be paused\n"
+    )
+    run(jobs.queue, "pause", "/shop/report", "a")
+    assert {it.key: it.paused for it in app.client.schedules()} == {"a": True, "b": False}
 
 
-def test_schedules_marks_schedule_removed_from_code(jobs, monkeypatch):
-    jobs.advance()
-    config = replace(spec_of(report).config, schedule=None)
-    monkeypatch.setattr(spec_of(report), "config", config)
-    for _ in range(6):  # until no worker with the old code answers
-        jobs.advance("1m")
-    assert "its code has no schedule any more" in run(jobs.queue, "-o", "table").out
+def test_schedules_get_shows_next_times_and_runs(jobs):
+    report.options(key="k").schedule("@daily", month=7)
+    id_ = run(jobs.queue, "trigger", "/shop/report", "k").out.strip()
+    shown = json.loads(run(jobs.queue, "get", "/shop/report", "k").out)
+    assert shown["next_times"][4] == "2023-11-19T00:00:00.000Z"
+    assert [(it["id"], it["state"]) for it in shown["runs"]] == [(id_, "waiting")]
+    told = run(jobs.queue, "get", "/shop/report", "k", "-o", "table").err
+    assert f"runs at 2023-11-19 00:00:00 UTC\nthe run {id_} is waiting" in told
+    assert "schedule  k, due 2023-11-1" in invoke(Opened(jobs.queue), "get", id_, "-o", "table").out
+    assert run(jobs.queue, "get", "/shop/report").code == 4
 
 
 def test_schedules_rm_deletes_schedule(jobs):
-    added = json.loads(run(jobs.queue, "add", "/shop/report", "1h").out)
-    assert run(jobs.queue, "rm", added["id"]).err == "1 task deleted\n"
+    key = json.loads(run(jobs.queue, "add", "/shop/report", "1h").out)["key"]
+    assert run(jobs.queue, "rm", "/shop/report").code == 2
+    assert run(jobs.queue, "rm", "/shop/report", key).err == "1 schedule deleted\n"
     assert run(jobs.queue).out == ""
-    assert run(jobs.queue, "rm", added["id"]).code == 4
-
-
-def test_schedules_rm_rejects_non_schedule_task(jobs):
-    job = report.enqueue()
-    refused = run(jobs.queue, "rm", job.id)
-    assert refused.code == 4
-    assert f"there is no schedule {job.id}" in refused.err
-    assert job.status().state == "waiting"
+    assert run(jobs.queue, "rm", "/shop/report", key).code == 4
 
 
 @pytest.mark.parametrize(
@@ -132,7 +135,7 @@ def test_schedules_rm_rejects_non_schedule_task(jobs):
         (("/shop/report", "1h", "[1]"), "JSON object"),
         (("/shop/report", "1h", "--key", "acme"), "--task-key"),
         (("/shop/report", "often"), "not a valid schedule"),
-        (("/shop/report", "1h", "--end", str(START_MS)), "never run"),
+        (("/shop/report", "1h", "--start", str(START_MS), "--end", "1"), "never run"),
     ],
 )
 def test_schedules_add_rejects_invalid_schedule(jobs, words, why):
@@ -141,61 +144,42 @@ def test_schedules_add_rejects_invalid_schedule(jobs, words, why):
     assert why in refused.err
 
 
-def test_malformed_schedule_is_reported_and_dead_lettered(jobs):
-    with jobs.queue.client() as client:
-        client.put("/shop/schedules", {"queue": "/shop/report"}, id="odd")
-        client.put("/shop/schedules", {"queue": "/shop/report", "schedule": "often"}, id="bad")
-        shown = run(jobs.queue)
-        assert shown.out == ""
-        assert [("odd" in line, "bad" in line) for line in shown.err.splitlines()] == [
-            (True, False), (False, True),
-        ]  # fmt: skip
-        jobs.advance()
-        assert {task.id for task in client.tasks("/shop/schedules/err")} == {"odd", "bad"}
-
-
 def test_schedules_resume_of_active_schedule_keeps_overdue_run(jobs):
     jobs.advance()
+    app.client.configure("/shop/*", paused=True)
     before = run(jobs.queue).out
     jobs.queue.clock.jump(86_400_000)
-    assert run(jobs.queue, "resume", "/shop/report").out == before
+    assert run(jobs.queue, "resume", "/shop/report").code == 0
     assert run(jobs.queue).out == before
 
 
-def test_schedules_run_enqueues_a_job_and_keeps_the_next_run(jobs):
+def test_schedules_trigger_enqueues_a_job_and_keeps_the_next_run(jobs):
     added = json.loads(run(jobs.queue, "add", "/shop/report", "1h", '{"month": 7}').out)
-    assert run(jobs.queue, "trigger", added["id"], "--dry-run").code == 0
-    assert (
-        app.client.task(run(jobs.queue, "trigger", added["id"]).out.strip()).queue == "/shop/report"
-    )
+    assert run(jobs.queue, "trigger", "/shop/report", added["key"], "--dry-run").code == 0
+    assert run(jobs.queue, "trigger", "/shop/report", added["key"]).code == 0
     assert json.loads(run(jobs.queue).out) == added
     jobs.advance()
     assert ran == [7]
-    assert "there is no schedule" in run(jobs.queue, "trigger", "/shop/unknown").err
+    assert "has no schedule in its code" in run(jobs.queue, "trigger", "/shop/unknown").err
 
 
-def test_schedules_run_overlaps_no_run_if_the_schedule_forbids_it(jobs):
+def test_schedules_trigger_overlaps_no_run_if_the_schedule_forbids_it(jobs):
     added = json.loads(run(jobs.queue, "add", "/shop/report", "1h", "--no-overlap").out)
-    first, second = (run(jobs.queue, "trigger", "/shop/report") for _ in range(2))
+    trigger = ("trigger", "/shop/report", added["key"])
+    first, second = (run(jobs.queue, *trigger) for _ in range(2))
     assert (first.code, second.code, "has not ended" in second.err) == (0, 2, True)
-    assert json.loads(run(jobs.queue).out)["next"] == added["next"]
+    assert json.loads(run(jobs.queue).out)["due"] == added["due"]
     jobs.advance()
-    assert run(jobs.queue, "trigger", added["id"]).code == 0
-
-
-def test_schedules_run_enqueues_nothing_outside_the_app_of_the_schedule(jobs):
-    app.client.put("/blog/schedules", {"queue": "/shop/report", "schedule": "1h"}, delay="1h")
-    assert "only below /blog/" in run(jobs.queue, "trigger", "/shop/report").err
-    assert app.client.tasks("/shop/report") == []
+    assert run(jobs.queue, *trigger).code == 0
 
 
 def listed(jobs, *words):
     rows = map(json.loads, run(jobs.queue, *words).out.splitlines())
-    return sorted((row["job"], row["group"]) for row in rows)
+    return sorted((row["queue"], row["group"]) for row in rows)
 
 
 def test_schedules_add_replaces_the_schedule_of_a_program(jobs):
-    id_ = report.options(key="k", group="acme").schedule("1h")
+    report.options(key="k", group="acme").schedule("1h")
     added = run(
         jobs.queue,
         "add",
@@ -208,7 +192,7 @@ def test_schedules_add_replaces_the_schedule_of_a_program(jobs):
         "--priority",
         "3",
     )
-    assert json.loads(added.out).items() >= {"id": id_, "schedule": "2h", "priority": 3}.items()
+    assert json.loads(added.out).items() >= {"key": "k", "schedule": "2h", "priority": 3}.items()
 
 
 def test_schedules_lists_and_removes_by_group_and_path(jobs):
@@ -221,9 +205,8 @@ def test_schedules_lists_and_removes_by_group_and_path(jobs):
     assert listed(jobs, "--group", "shop-4") == [mail, own, other_app]
     assert listed(jobs, "--path", "/shop/report") == [own, neighbour]
     jobs.queue.clock.jump(3_600_000)
-    assert len(app.client.claim("/shop/schedules", limit=3)) == 3
     assert run(jobs.queue, "rm", "/shop", "--group", "").code == 2
     assert run(jobs.queue, "--group", "shop-4", "pause", "/shop/report").code == 2
     run(jobs.queue, "rm", "/shop", "--group", "shop-4", "--dry-run")
-    assert run(jobs.queue, "rm", "/shop", "--group", "shop-4").err == "2 tasks deleted\n"
+    assert run(jobs.queue, "rm", "/shop", "--group", "shop-4").err == "2 schedules deleted\n"
     assert listed(jobs) == [neighbour, other_app]

@@ -108,7 +108,10 @@ def test_views_hide_internal_queues(family):
         == "/shop/mail\n"
     )
     assert len(run("queues", "--all", "-o", "id").out.split()) == 4
-    assert run("queues", "--exact", "/shop/schedules", "-o", "id").out == "/shop/schedules\n"
+    assert (
+        run("queues", "--exact", "/shop/raftq-schedules", "-o", "id").out
+        == "/shop/raftq-schedules\n"
+    )
     assert "gc=0" not in run("top", "--count", "1").out
 
 

@@ -132,8 +132,8 @@ async def test_stub_does_not_replace_record_of_implementation(
             clock.jump(60_000)
             await settle()
         assert await record(client) == declared
-        schedules = await client.tasks("/shop/schedules")
-        assert ["unused_since" in it.value for it in schedules] == [False] * ("schedule" in options)
+        schedules = await client.schedules()
+        assert len(schedules) == ("schedule" in options)
 
 
 @pytest.mark.asyncio

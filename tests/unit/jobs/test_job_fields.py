@@ -34,7 +34,7 @@ def test_cancel_command_keeps_job_for_its_keep(
     assert (task.queue, task.at) == ("/shop/mail/done/gc=0", client.time() + 30 * DAY_MS)
 
 
-@pytest.mark.parametrize("name", ["err", "mail/err", "mail/schedules", "gc=0", "mail;gc=0"])
+@pytest.mark.parametrize("name", ["err", "mail/err", "mail/raftq-schedules", "gc=0", "mail;gc=0"])
 def test_app_refuses_function_whose_queue_would_have_a_role(name: str) -> None:
     with pytest.raises(ValueError, match="is reserved for"):
         App("/shop").job(name=name)(lambda: None)

@@ -176,7 +176,7 @@ def test_overdue_scheduled_run_survives_deploy():
         jobs.advance()
         jobs.queue.clock.jump(4 * 3_600_000)  # no worker runs at 3:00
         new.client = jobs.queue.client()
-        new.worker(max_tasks=2).run()  # the schedule's task, and the job
+        new.worker(max_tasks=1).run()
         new.client.close()
     assert runs == ["new"]
 
@@ -190,9 +190,7 @@ def test_cron_range_of_one_value_runs_once_with_every_cronsim(text):
 
 def test_cron_day_fields_both_apply_if_one_starts_with_star():
     def days(line: str) -> list[int]:
-        schedule, ms = Schedule(line), round(datetime(2030, 1, 1, tzinfo=UTC).timestamp() * 1_000)
-        times = [ms := schedule._next_ms(ms, "") or 0 for _ in range(3)]
-        return [datetime.fromtimestamp(ms / 1_000, UTC).day for ms in times]
+        return [it.day for it in Schedule(line).next_times(datetime(2030, 1, 1, tzinfo=UTC), 3)]
 
     assert days("0 0 */2 * 1") == [7, 21, 11]  # cron-parser 5.10.7 and croner 11.2.0 take either
     assert days("0 0 1-31/2 * 1") == [3, 5, 7]

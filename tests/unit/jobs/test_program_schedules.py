@@ -1,13 +1,13 @@
-"""Schedules that a program creates, replaces and deletes by key."""
+"""Schedules that a program creates, replaces, pauses and deletes by key."""
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
+from tests.support.client.schedules import set_schedule
 
 import raftq
-from raftq.jobs.scheduling.scheduler import ScheduleRunner
 from raftq.testing import InMemoryApp
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -28,6 +28,13 @@ async def audit(flow: raftq.AsyncFlow, shop: str) -> None:
 @app.batch_job(size=1)
 async def write(shops: list[str]) -> None:
     runs.extend(shops)
+
+
+@app.job(attempts=0)
+async def sync(url: str) -> None:
+    runs.append(url)
+    if url != "good":
+        raise raftq.Snooze("1d") if url == "snoozed" else OSError(url)
 
 
 @pytest.fixture
@@ -54,39 +61,113 @@ def test_schedule_runs_until_unschedule(jobs, function):
 def test_aschedule_passes_options_and_time_zones_to_due_and_triggered_runs(jobs):
     zone = ZoneInfo("Europe/Berlin")
     acme = report.options(key="k", group="acme", priority=7, keep="1d", history=False)
-    id_ = asyncio.run(acme.aschedule("1h", "acme", NOW.astimezone(zone)))
-    app.client.trigger_schedule(id_)
+    assert asyncio.run(acme.aschedule("1h", "acme", NOW.astimezone(zone))) == NOW + timedelta(
+        hours=1
+    )
+    app.client.trigger_schedule(report.queue, "k")
     jobs.advance("1h")
     ended = [(it.group, it.priority, it.headers) for it in app.client.jobs("/shop").tasks]
-    assert ended == [("acme", 7, {"schedule": id_, "raftq-history": "off"})] * 2
+    assert ended == [("acme", 7, {"raftq-history": "off"})] * 2
     assert runs == [zone, zone]
     assert asyncio.run(acme.aunschedule("k"))
 
 
 def test_schedule_writes_nothing_if_unchanged(jobs):
-    id_ = report.options(key="k").schedule("1h", "ü")
+    report.options(key="k").schedule("1h", "ü")
     jobs.advance("90m")
-    before = app.client.task(id_)
-    jobs.queue.clock.jump(3_600_000)
-    assert report.options(key="k").schedule("1h", "ü") == id_
-    assert app.client.task(id_).version == before.version
+    before = app.client.tasks("/shop/raftq-schedules")
+    report.options(key="k").schedule("1h", "ü")
+    assert app.client.tasks("/shop/raftq-schedules") == before
 
 
-@pytest.mark.parametrize(("rule", "expected"), [("1h", ["new"]), ("@yearly", ["new"]), (None, [])])
-def test_schedule_wins_against_a_worker_that_is_enqueuing_the_run(
-    jobs, monkeypatch, rule, expected
-):
-    keyed, run_due, pending = report.options(key="k"), ScheduleRunner.run_due, [rule]
+@pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.parametrize("old", ["failing", "snoozed", "incompatible", "waiting", "deleted"])
+def test_schedule_runs_new_arguments_at_the_next_time(jobs, old, overlap):
+    acme, times = sync.options(key="acme"), raftq.Schedule("15m", overlap=overlap)
+    acme.schedule(times, old)
+    if old == "incompatible":
+        set_schedule(app.client, sync.queue, "15m", "acme", overlap=overlap)
+    app.client.configure(sync.queue, paused=old == "waiting")
+    jobs.advance("16m")
+    if old == "deleted":
+        sync.unschedule("acme")
+    acme.schedule(times, "good")
+    jobs.advance("14m")
+    app.client.configure(sync.queue, paused=False)
+    jobs.advance()
+    assert runs.count("good") == 1
+    # With overlap, the runs of a deleted schedule are no concern of the new one.
+    assert len(app.client.tasks(sync.queue)) == (old == "deleted" and overlap)
 
-    async def interrupted(runner, task):
-        if pending:
-            await (keyed.aschedule(rule, "new") if pending.pop() else keyed.aunschedule("k"))
-        return await run_due(runner, task)
 
-    monkeypatch.setattr(ScheduleRunner, "run_due", interrupted)
-    keyed.schedule("1h", "old")
-    jobs.advance("90m")
-    assert runs == expected
+@pytest.mark.parametrize(("overlap", "count"), [(True, 2), (False, 1)])
+def test_schedule_with_new_arguments_cancels_no_running_job(jobs, overlap, count):
+    acme, times = sync.options(key="acme"), raftq.Schedule("15m", overlap=overlap)
+    acme.schedule(times, "old")
+    jobs.queue.clock.jump(900_000)
+    (running,) = app.client.claim(sync.queue, lease="1h")
+    acme.schedule(times, "good")
+    jobs.queue.clock.jump(900_000)
+    assert len(app.client.tasks(sync.queue)) == count
+    assert app.client.task(running.id).state == "running"
+
+
+def test_trigger_schedule_replaces_a_failing_run_with_old_arguments(jobs):
+    acme, times = sync.options(key="acme"), raftq.Schedule("1d", overlap=False)
+    acme.schedule(times, "snoozed")
+    old = sync.job(id=app.client.trigger_schedule(sync.queue, "acme"))
+    jobs.advance()
+    acme.schedule(times, "good")
+    app.client.trigger_schedule(sync.queue, "acme")
+    jobs.advance()
+    assert (runs, old.status().state) == (["snoozed", "good"], "cancelled")
+
+
+def test_schedule_without_further_runs_ends_the_old_one(jobs):
+    acme = report.options(key="acme")
+    acme.schedule("@monthly", "a")
+    for _ in range(2):  # the call is safe to repeat
+        assert acme.schedule(raftq.Schedule("@monthly", end=NOW + timedelta(days=30)), "a") is None
+    jobs.advance("70d")
+    assert (runs, app.client.schedules()) == ([], [])
+
+
+def test_pause_schedule_skips_runs_until_resume_schedule(jobs):
+    for shop in "ab":
+        report.options(key=shop, group=shop).schedule("1h", shop)
+    app.client.pause_schedule(report.queue, "a")
+    assert report.options(key="a", group="a").schedule("30m", "a") is None
+    jobs.advance("2h")
+    assert (runs, app.client.schedule(report.queue, "a").next_times) == (["b", "b"], [])
+    app.client.resume_schedule(report.queue, "a")
+    app.client.pause_schedule(report.queue, "b")
+    jobs.advance("1h")
+    assert runs[2:] == ["a", "a"]
+
+
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize("verb", ["pause", "resume", "trigger"])
+def test_schedule_methods_refuse_another_group_and_an_unknown_key(verb):
+    report.options(key="k", group="a").schedule("1h", "a")
+    with pytest.raises(raftq.InvalidRequest, match="group"):
+        getattr(app.client, f"{verb}_schedule")(report.queue, "k", group="b")
+    with pytest.raises(raftq.NotFound, match="has no schedule with the key 'other'"):
+        getattr(app.client, f"{verb}_schedule")(report.queue, "other")
+
+
+def test_schedule_and_search_history_find_the_runs_of_one_schedule(jobs):
+    for key in ("a", "A", "ab"):
+        report.options(key=key).schedule("1h", key)
+    report.enqueue("a")
+    jobs.advance("2h")
+    (newest, _) = records = app.client.search_history(report.queue, schedule="a").records
+    rerun = app.client.rerun(newest.id)
+    schedule = app.client.schedule(report.queue, "a")
+    hours = [round(NOW.timestamp() + 3_600 * it) * 1_000 for it in range(8)]
+    assert [(it.schedule, it.scheduled_at) for it in records] == [("a", hours[2]), ("a", hours[1])]
+    assert (schedule.arguments, schedule.next_times) == ({"shop": "a"}, hours[3:])
+    assert [(it.id, it.scheduled_at) for it in schedule.runs] == [(rerun, hours[2])]
+    assert app.client.search_history(schedule="").records == []
 
 
 def test_schedule_is_left_alone_by_deploys(jobs):
@@ -107,16 +188,6 @@ def test_schedule_refuses_the_key_of_another_group(jobs):
     assert runs == ["a"]
 
 
-@pytest.mark.parametrize("wait", [0, "1h"], ids=["damaged", "dead-lettered"])
-def test_schedule_replaces_an_invalid_schedule(jobs, wait):
-    task = app.client.task(report.options(key="k").schedule("1h", "a"))
-    app.client.modify(changes=[task.change(value=5)])
-    jobs.advance(wait)
-    report.options(key="k").schedule("1h", "a")
-    jobs.advance("1h")
-    assert runs == ["a"]
-
-
 @pytest.mark.usefixtures("jobs")
 @pytest.mark.parametrize(
     ("options", "arguments", "error", "why"),
@@ -126,7 +197,7 @@ def test_schedule_replaces_an_invalid_schedule(jobs, wait):
         ({"key": "k"}, ("1h",), TypeError, "shop"),
         ({"key": "k"}, ("1h", 5), TypeError, "shop"),
         ({"key": "k"}, ("1h", "a" * 20_000), raftq.TooLarge, "arguments"),
-        ({"key": "k"}, (raftq.Schedule("1h", end=NOW), "a"), raftq.InvalidRequest, "never run"),
+        ({"key": "k"}, (raftq.Schedule("1h", jitter="8d"), "a"), raftq.InvalidRequest, "jitter"),
     ],
 )
 def test_schedule_refuses_mistakes(options, arguments, error, why):

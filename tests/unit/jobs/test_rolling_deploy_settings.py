@@ -12,9 +12,11 @@ from tests.support.client.workers import serving
 import raftq
 from raftq import AsyncClient, Overloaded
 from raftq.jobs.scheduling.deploy_sync import CodeVersions
+from raftq.jobs.scheduling.in_code import send
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.wire.queue_settings import Settings
+from raftq.wire.schedule_documents import SetScheduleRequest
 from raftq.worker.worker import control_of
 
 MINUTE_MS = 60_000
@@ -45,16 +47,13 @@ async def pass_minutes(count: int) -> None:
 
 
 async def stored(client: AsyncClient) -> tuple[object, ...]:
-    """Return what is stored: the schedule, whether the code still has it, and the limit."""
-    found = [
-        (task.value["schedule"], "unused_since" not in task.value)
-        for task in await client.tasks("/shop/schedules")
-    ]
+    """Return what is stored: the schedule and the limit."""
+    found = [it.schedule for it in await client.schedules()]
     return (*found, *[row.max_running for row in await client.settings()])
 
 
 OLD, NEW = ("30d", 5), ("10d", 1)
-HAS_OLD, HAS_NEW = (("30d", True), 5), (("10d", True), 1)
+HAS_OLD, HAS_NEW = ("30d", 5), ("10d", 1)
 
 
 @pytest.mark.asyncio
@@ -97,14 +96,13 @@ async def test_schedule_removed_in_new_code_ends_after_delay(client):
         pass
     async with serving(worker(client, "", 1)):
         await pass_minutes(10)
-        assert await stored(client) == (("10d", False), 1)
+        assert await stored(client) == (1,)
 
 
 @pytest.mark.asyncio
 async def test_worker_rewrites_externally_replaced_schedule(client):
     async with serving(worker(client, *NEW)):
-        (task,) = await client.tasks("/shop/schedules")
-        await client.modify(changes=[task.change(value=task.value | {"schedule": "30d"})])
+        await send(SetScheduleRequest(queue="/shop/look_for_mail", key="", schedule="30d"), client)
         await pass_minutes(2)
         assert await stored(client) == HAS_NEW
 
@@ -123,19 +121,11 @@ async def test_worker_starts_despite_full_store():
 
 
 @pytest.mark.asyncio
-async def test_worker_starts_despite_malformed_schedule_task(client):
-    odd = raftq.Insert("/shop/schedules", "odd", key="/shop/look_for_mail", delay=60)
-    await client.modify(inserts=[odd])
-    async with serving(worker(client, *NEW)):
-        assert await stored(client) == HAS_NEW
-
-
-@pytest.mark.asyncio
 async def test_operator_limit_holds_while_worker_runs(client):
     async with serving(worker(client, *NEW)):
         await client.configure("/shop/look_for_mail", max_running=7)
         await pass_minutes(15)
-        assert await stored(client) == (("10d", True), 7)
+        assert await stored(client) == ("10d", 7)
 
 
 async def start(client: AsyncClient, **options: Any) -> Settings:
@@ -215,22 +205,9 @@ def test_seen_code_counts_simultaneous_checks_once() -> None:
 
 
 @pytest.mark.asyncio
-async def test_worker_reads_unchanged_schedules_in_one_request(client):
-    app = raftq.App("/shop")
-    for number in range(6):
-        app.job(name=f"job{number}", schedule="1d" if number % 2 else "")(lambda: None)
-    await control_of(app.worker(client=client)).on_start(client)
-    with mock.patch.object(client, "tasks", wraps=client.tasks) as tasks:
-        await control_of(app.worker(client=client)).on_start(client)
-    assert tasks.call_count == 1
-    assert len(await client.tasks("/shop/schedules")) == 3
-
-
-@pytest.mark.asyncio
 async def test_worker_finds_removed_schedule_among_many_others(client):
-    others = [raftq.Insert("/shop/schedules", {}, delay="1h")] * 100
-    await client.modify(inserts=others)
-    for schedule in ("30d", ""):
+    for key in map(str, range(101)):
+        await send(SetScheduleRequest(queue="/shop/look_for_mail", key=key, schedule="1h"), client)
+    for schedule, count in (("30d", 102), ("", 101)):
         await control_of(worker(client, schedule, running=1)).on_start(client)
-    (task,) = await client.tasks("/shop/schedules", key="/shop/look_for_mail")
-    assert "unused_since" in task.value
+        assert len(await client.schedules()) == count

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
+from tests.support.client.workers import serving
 
 import raftq
-from raftq.jobs.scheduling.scheduler import ScheduleRunner, ScheduleTask
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.wire.schedules import Schedule
@@ -93,14 +93,10 @@ async def test_schedule_follows_code_changes() -> None:
     await hourly.work(0, hourly.app())
     await hourly.work(0, hourly.app("30m"))
     async with hourly.queue.async_client() as client:
-        (task,) = await client.tasks("/shop/schedules")
-        assert (task.value["schedule"], task.value["due"]) == ("30m", task.at)
+        assert [it.schedule for it in await client.schedules()] == ["30m"]
         await hourly.work(0, hourly.app(""), minutes=10)
-        await hourly.work(2, hourly.app(""))
+        assert await client.schedules() == []
         assert hourly.runs == []
-        hourly.clock.jump(7 * 24 * HOUR_MS)
-        await hourly.work(0, hourly.app(""))
-        assert await client.tasks("/shop/schedules") == []
 
 
 def test_next_times_fires_once_per_day_across_dst() -> None:
@@ -114,13 +110,11 @@ def test_next_times_fires_once_per_day_across_dst() -> None:
 async def test_schedule_without_overlap_skips_run_while_previous_is_active() -> None:
     hourly = Hourly()
     app = hourly.app(Schedule("1h", overlap=False), external=True)  # nobody finishes its jobs
-    both = hourly.other_app()
-    both.functions |= app.functions
-    await hourly.work(3, both)
+    await hourly.work(3, app)
     with hourly.queue.client() as client:
         (job,) = client.tasks("/shop/report")
         client.delete(job)
-        await hourly.work(1, both)
+        await hourly.work(1, app)
         assert len(client.tasks("/shop/report")) == 1
 
 
@@ -145,9 +139,9 @@ async def test_orphaned_schedule_is_deleted_after_a_week() -> None:
             hourly.clock.jump(24 * HOUR_MS)
             await hourly.work(0, hourly.other_app())
             assert len(client.tasks("/shop/report")) == 1  # they do not pile up
+        assert len(client.schedules()) == 1
         hourly.clock.jump(24 * HOUR_MS)
-        await hourly.work(0, hourly.other_app())
-        assert client.queues() == []
+        assert [it.name for it in client.queues()] == ["/shop/report"]  # an outage looks the same
 
 
 @pytest.mark.asyncio
@@ -166,80 +160,56 @@ async def test_paused_schedule_stays_paused_when_end_is_extended() -> None:
     assert len(hourly.runs) == 1
 
 
-async def paused_daily_schedule() -> Hourly:
+@pytest.mark.asyncio
+async def test_declared_schedule_is_never_deleted() -> None:
+    hourly = Hourly()
+    for _ in range(10):
+        await hourly.work(0, hourly.app("@daily"))
+        hourly.clock.jump(24 * HOUR_MS)
+    with hourly.queue.client() as client:
+        assert client.schedule("/shop/report").created == ManualClock().time_ms()
+
+
+@pytest.mark.asyncio
+async def test_paused_schedule_outlasts_its_code() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app("@daily"))
-    assert invoke(Opened(hourly.queue), "schedules", "pause", "/shop/report").code == 0
-    return hourly
-
-
-@pytest.mark.asyncio
-async def test_run_due_deletes_a_paused_schedule_a_week_after_its_function_is_removed() -> None:
-    hourly = await paused_daily_schedule()
     with hourly.queue.client() as client:
-        for _ in range(9):
-            assert len(client.tasks("/shop/schedules")) == 1
-            hourly.clock.jump(24 * HOUR_MS)
-            await hourly.work(0, hourly.other_app())
-        assert client.queues() == []
-
-
-@pytest.mark.asyncio
-async def test_run_due_keeps_a_paused_schedule_while_another_worker_has_its_function() -> None:
-    hourly = await paused_daily_schedule()
-    for _ in range(12):
-        hourly.clock.jump(24 * HOUR_MS)
-        await hourly.work(0, hourly.other_app())  # this worker always gets the schedule's task
-        await hourly.work(0, hourly.app("@daily"))
-    with hourly.queue.client() as client:
-        (schedule,) = client.tasks("/shop/schedules")
-    assert schedule.value["paused"]
+        client.pause_schedule("/shop/report")
+        await hourly.work(0, hourly.app(""), minutes=10)
+        hourly.clock.jump(30 * 24 * HOUR_MS)
+        await hourly.work(25, hourly.app("@daily"))
     assert hourly.runs == []
 
 
 @pytest.mark.asyncio
-async def test_schedule_is_fired_by_worker_without_the_function() -> None:
-    hourly = Hourly()
-    await hourly.work(2, hourly.app(), hourly.other_app(), hourly.other_app())
-    assert len(hourly.runs) == 2
+async def test_schedule_runs_while_a_long_job_takes_the_only_slot() -> None:
+    hourly, is_over = Hourly(), asyncio.Event()
+    app = hourly.app(external=True)
+
+    @app.job
+    async def slow() -> None:
+        await is_over.wait()
+
+    await slow.aenqueue()
+    async with (
+        hourly.queue.async_client() as client,
+        serving(app.worker(client=client, lease="1d")),
+    ):
+        hourly.clock.jump(HOUR_MS)
+        await settle()
+        runs = await client.tasks("/shop/report")
+        is_over.set()
+    assert len(runs) == 1
 
 
-@pytest.mark.asyncio
-async def test_schedule_can_be_inserted_as_raw_task() -> None:
-    hourly = Hourly()
-    with hourly.queue.client() as client:
-        value = {"queue": "/shop/report", "schedule": "1h", "arguments": {"number": 7}}
-        client.put("/shop/schedules", value)
-        await hourly.work(0, hourly.app(""))
-        assert hourly.runs == []  # only its time is set
-        await hourly.work(1, hourly.app(""))
-        assert hourly.runs == [7]
-
-
-@pytest.mark.parametrize(
-    "wrong",
-    [{"start": 10**15}, {"end": 10**18}, {"jitter_ms": 10**18}, {"schedule": "x"}, {"queue": 5}],
-)
-def test_schedules_command_skips_malformed_task(wrong: dict[str, Any]) -> None:
-    queue = MemoryQueue()
-    with queue.client() as client:
-        good = {"queue": "/shop/report", "schedule": "1h"}
-        client.put("/shop/schedules", good | wrong, delay=1)
-        shown = client.put("/shop/schedules", good, delay=1)
-    ran = invoke(Opened(queue), "schedules", "-o", "id")
-    assert (ran.code, ran.out) == (0, f"{shown.id}\n")
-
-
-@pytest.mark.asyncio
-@pytest.mark.parametrize("queue", ["/bank/pay", "/shopping/pay", "/shop"])
-async def test_schedule_cannot_enqueue_outside_its_app(queue: str) -> None:
-    hourly = Hourly()
-    with hourly.queue.client() as client:
-        client.put("/shop/schedules", {"queue": queue, "schedule": "1h"})
-        await hourly.work(2, hourly.app(""))
-        (failed,) = client.tasks("/shop/schedules/err")
-        assert client.tasks(queue) == []
-    assert f"only below /shop/, not in {queue}" in failed.err
+def test_app_with_only_external_functions_has_its_schedules_run() -> None:
+    app = raftq.App("/shop")
+    review = app.job(name="review", external=True, schedule="1h")(lambda: None)
+    with InMemoryApp(app) as jobs:
+        review.options(delay="1m").enqueue()
+        jobs.advance("3h")
+        assert len(app.client.schedule(review.queue).runs) == 1
 
 
 def test_schedule_rejects_function_with_required_arguments() -> None:
@@ -285,24 +255,6 @@ async def test_schedule_catches_up_missed_run_after_option_change() -> None:
 
 
 @pytest.mark.asyncio
-async def test_schedule_update_does_not_recreate_deleted_schedule(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    hourly, runner = Hourly(), ScheduleRunner(())
-    monkeypatch.setattr("raftq.jobs.scheduling.scheduler.RETRY_PAUSE_S", 0)
-    async with hourly.queue.async_client() as client:
-        await runner.write(client, hourly.app().functions.values(), may_create=True)
-
-        async def delete_and_tell_time() -> int:
-            await client.delete(*await client.tasks("/shop/schedules"))
-            return hourly.clock.time_ms()
-
-        monkeypatch.setattr(client, "time", delete_and_tell_time)
-        await runner.write(client, hourly.app("5m").functions.values(), may_create=False)
-        assert not await client.tasks("/shop/schedules")
-
-
-@pytest.mark.asyncio
 async def test_schedule_with_expires_runs_the_latest_missed_time_if_it_is_recent() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app("@daily", expires="1h"))
@@ -319,16 +271,6 @@ async def test_changed_jitter_neither_repeats_nor_skips_a_run(before: Any, after
     await hourly.work(0, hourly.app(Schedule("@daily", jitter=before)), minutes=2)
     await hourly.work(11, hourly.app(Schedule("@daily", jitter=after)))
     assert len(hourly.runs) == 1
-
-
-def test_job_of_missed_runs_has_the_deadline_of_the_last_one() -> None:
-    schedule = ScheduleTask(queue="/a/b", schedule="1h", expires_ms=2 * HOUR_MS, due=HOUR_MS)
-    job = schedule.job(
-        now_ms=18 * HOUR_MS + 35 * MINUTE_MS,
-        task=raftq.Task(id="s", version=0, queue="/a/schedules", at=0),
-    )
-    assert job is not None
-    assert job.expires_ms == 85 * MINUTE_MS
 
 
 @pytest.mark.parametrize("reason", ["pause", "snooze", "rate"])

@@ -49,9 +49,7 @@ async def test_worker_stores_settings_only_of_selected_and_external_functions(ap
     async with serving(app.worker(client=client, only=["ocr"])):
         await clock.advance(0)
     assert [row.pattern for row in await client.settings()] == ["/shop/ocr"]
-    assert [task.value["queue"] for task in await client.tasks("/shop/schedules")] == [
-        "/shop/review"
-    ]
+    assert [it.queue for it in await client.schedules()] == ["/shop/review"]
 
 
 @pytest.mark.usefixtures("ran")
@@ -60,20 +58,17 @@ async def test_worker_coalesces_scheduled_runs_of_a_function_that_nobody_serves(
         await clock.advance(0)
     async with serving(app.worker(client=client, only=["ocr"])):
         await clock.advance(3 * MINUTE_MS)
-        clock.jump(8 * 24 * 60 * MINUTE_MS)  # a removed function would lose its schedule now
+        clock.jump(6 * 24 * 60 * MINUTE_MS)  # after a week, the function would count as removed
         await clock.advance(0)
     assert len(await client.tasks("/shop/report")) == 1
-    assert len(await client.tasks("/shop/schedules")) == 2
+    assert len(await client.schedules()) == 2
 
 
 @pytest.mark.usefixtures("ran")
 async def test_worker_ignores_apps_without_a_selected_function(app, client):
     films = raftq.App("/films")
     films.job(name="encode")(lambda: None)
-    assert app.worker(films, client=client, only=["encode"]).queues == (
-        "/films/encode",
-        "/films/schedules",
-    )
+    assert app.worker(films, client=client, only=["encode"]).queues == ("/films/encode",)
 
 
 @pytest.mark.parametrize(

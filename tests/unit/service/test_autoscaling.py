@@ -23,7 +23,7 @@ async def test_demand_follows_time_without_any_worker() -> None:
         return reply.total.claimable, reply.total.demand
 
     inserts = [
-        op.Insert("/shop/schedules", "schedule", op.DELAY, 10_000),
+        op.Insert("/shop/report", "delayed", op.DELAY, 10_000),
         op.Insert("/shop/order", "timer", op.DELAY, 20_000),
         op.Insert("/shop/mail", "crashed"),
         op.Insert("/shop/mail/err", "failed"),

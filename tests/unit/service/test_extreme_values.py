@@ -104,7 +104,6 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         "namespace": namespace,
         "DocDepend.id": id_,
         "Post.id": id_,
-        "TriggerScheduleRequest.id": f"{id_}s",
         **dict.fromkeys(("Append.id", "Emit.id"), f"{id_}b"),
         "SetScheduleRequest.schedule": "1h",
         **dict.fromkeys(("SetScheduleRequest.arguments", "SetScheduleRequest.meta"), AN_OBJECT),
@@ -194,10 +193,9 @@ async def write(service: Any, name: str, number: str, text: bytes) -> bool:
                 "delay_ms": 0,
             }
             await ask(service, "modify", {"claimant": "worker", "changes": [change]})
-        if name == "trigger_schedule":
-            job = {"queue": known["queue"], "schedule": "1h"}
-            schedule = {"queue": "/blog/schedules", "id": f"{known['id']}s", "value": job}
-            await ask(service, "modify", {"inserts": [schedule]})
+        if name in ("pause_schedule", "resume_schedule", "trigger_schedule"):
+            schedule = {"queue": known["queue"], "key": "", "schedule": "1h"}
+            await ask(service, "set_schedule", schedule)
         if name in VERBS:
             await ask(service, name, Raw(bytes(value).replace(b'"wait_ms":300000', b'"wait_ms":1')))
     except Refusal as refusal:
@@ -271,6 +269,7 @@ async def run_batch(name: str, cases: list[tuple[Path, bytes]]) -> set[Path]:
         blog, shop = team(shards["main"], "blog"), team(shards["main"], "shop")
         await ask(blog, "configure", {"pattern": "/blog/*", "history_ms": 10**9})
         await prepare(shop, names_of("shop", "a"), {})
+        await ask(shop, "set_schedule", {"queue": "/shop/a", "key": "", "schedule": "@yearly"})
         await ask(
             shop,
             "modify",

@@ -16,7 +16,6 @@ from tests.support.in_process.node import ManualClock, running
 import raftq_cluster
 from raftq.adapters.celery.layout import Location
 from raftq.jobs import job_state
-from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.wire.formats import MalformedError, decode
 from raftq.wire.job_header import META, JobHeader
 from raftq.wire.journal import entries
@@ -50,7 +49,6 @@ OF_ENQUEUER: Final = {
 
 WORKER_QUEUES: Final = {
     "a job has finished with this result": done_queue(QUEUE),
-    "a job is due in any queue": schedules_queue("/shop"),
 }
 WORKER_NAMESPACES: Final = {
     "this code of a function is deployed": "/shop" + FUNCTIONS_SUFFIX,

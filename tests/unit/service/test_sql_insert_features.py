@@ -1,4 +1,4 @@
-"""An insert by SQL cannot use a new feature before the upgrade is finalized."""
+"""An insert by SQL cannot use a new feature before the upgrade is finalized, nor write a schedule."""
 
 from raftq_cluster.backends.api import InboxTask
 from raftq_cluster.core import features
@@ -14,3 +14,9 @@ def test_validate_rejects_field_of_later_log_format(monkeypatch):
     validator = SqlInsertValidator(Limits())
     assert validator.validate(row, 1) == "off until you run 'raftq cluster upgrade': Keys."
     assert validator.validate(row, 2).id == "t"
+
+
+def test_validate_rejects_queue_of_schedules():
+    fields = '{"queue": "/shop/raftq-schedules", "id": "t"}'
+    row = InboxTask(may_change=True, is_new_id=False, is_json=True, fields=fields, value=b"1")
+    assert "reserved for schedules" in str(SqlInsertValidator(Limits()).validate(row, 1))

@@ -1,7 +1,5 @@
 """What clients and nodes share about jobs: their queues, their header and their schedules."""
 
-import msgspec
-
 from raftq.wire.job_header import (
     InvalidHeader,
     JobHeader,
@@ -10,7 +8,6 @@ from raftq.wire.job_header import (
     only_fields,
     raw_result,
 )
-from raftq.wire.jobs import ScheduledJob
 from raftq.wire.names import queues_of, role_of, work_queue_of
 
 
@@ -40,9 +37,3 @@ def test_argument_jobs_names_none_for_invalid_header():
 
 def test_raw_result_tells_null_from_no_value():
     assert [bytes(raw_result(it).value) for it in (b'{"value":null}', b"{}")] == [b"null", b""]
-
-
-def test_schedule_enqueues_only_within_its_app():
-    schedule = msgspec.convert({"queue": "/shop/mail", "every_ms": 1_000}, ScheduledJob)
-    assert schedule.problem_in("/shop/schedules") == ""
-    assert "only below /sho/" in schedule.problem_in("/sho/schedules")

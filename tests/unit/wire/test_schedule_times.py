@@ -1,15 +1,13 @@
-"""When a schedule runs: daylight saving time, jitter, and the next run after a replacement."""
+"""When a schedule runs: daylight saving time, intervals and jitter."""
 
+import zoneinfo
 from datetime import UTC, datetime, timedelta
+from importlib.resources import files
 from zoneinfo import ZoneInfo
 
 import pytest
-from msgspec.structs import replace
 
-from raftq.wire.schedules import Schedule, StoredSchedule, _Cron, queue_and_key
-
-HOUR_MS = 3_600_000
-AT_THREE = StoredSchedule(queue="/a/b", key="k", schedule="0 3 * * *", due=3 * HOUR_MS)
+from raftq.wire.schedules import Schedule, _Cron
 
 
 def times(line: str, zone: str, after: str, count: int) -> list[str]:
@@ -83,63 +81,26 @@ def test_jitter_varies_delay_and_skips_no_run() -> None:
     assert found != Schedule("1h", jitter="10m").next_times(day, 100, "/shop/mail")
 
 
-@pytest.mark.parametrize(
-    ("changes", "now", "due"),
-    [
-        ({}, 2, 3),
-        ({"arguments": {"a": 1}}, 50, 3),
-        ({"schedule": "0 1 * * *"}, 2, 25),
-        ({"schedule": "0 1 * * *"}, 3, 3),
-        ({"schedule": "0 1 * * *", "jitter_ms": 9}, 3, 3),
-        ({"start": 30 * HOUR_MS}, 4, 51),
-        ({"end": 2 * HOUR_MS}, 4, None),
-    ],
-)
-def test_replacing_keeps_a_due_run_between_start_and_end(changes, now, due):
-    new = replace(AT_THREE, **changes).replacing(AT_THREE, now * HOUR_MS)
-    assert new.due == (due and due * HOUR_MS)
+def test_next_times_counts_an_interval_from_its_start() -> None:
+    monday = datetime(2030, 1, 21, 9, tzinfo=UTC)
+    found = Schedule("14d", start=monday).next_times(monday + timedelta(days=1), 2)
+    assert found == [monday + timedelta(days=14), monday + timedelta(days=28)]
 
 
-@pytest.mark.parametrize(("old_ms", "new_ms"), [(0, HOUR_MS), (HOUR_MS, 0)])
-@pytest.mark.parametrize("has_run", [False, True])
-def test_replacing_the_jitter_leaves_one_run_a_day(old_ms, new_ms, has_run):
-    old = replace(AT_THREE, jitter_ms=old_ms).with_next_due(0)
-    now_ms = old.due or 0
-    new = replace(old, jitter_ms=new_ms).replacing(
-        old.with_next_due(now_ms) if has_run else old, now_ms
-    )
-    following = new.with_next_due(max(now_ms, new.due or 0))
-    assert [(it.due or 0) // HOUR_MS for it in (new, following)] == (
-        [27, 51] if has_run else [3, 27]
-    )
-
-
-@pytest.mark.parametrize("due", [None, 3 * HOUR_MS])
-def test_replacing_keeps_the_pause_and_the_last_job(due):
-    old = replace(AT_THREE, paused=True, last_job="j", due=due)
-    new = replace(AT_THREE, schedule="1h").replacing(old, 0)
-    assert new.value() == old.value() | {"schedule": "1h", "due": HOUR_MS}
-
-
-def test_with_next_due_gives_each_key_its_own_jitter():
-    assert (
-        len({replace(AT_THREE, key=key, jitter_ms=HOUR_MS).with_next_due(0).due for key in "abc"})
-        == 3
-    )
+def test_schedule_ignores_the_time_zones_of_the_system(tmp_path) -> None:
+    (tmp_path / "Asia").mkdir()
+    (tmp_path / "Asia/Thimphu").write_bytes(files("tzdata").joinpath("zoneinfo/UTC").read_bytes())
+    zoneinfo.reset_tzpath([tmp_path])
+    try:
+        assert times("@daily", "Asia/Thimphu", "2026-01-01T00:00Z", 1) == ["2026-01-02T00:00+06:00"]
+    finally:
+        zoneinfo.reset_tzpath()
 
 
 def test_next_times_ends_when_cronsim_finds_no_further_time(monkeypatch):
     schedule = Schedule("@daily")
     monkeypatch.setattr("raftq.wire.schedules._Cron", lambda *_: iter(()))
     assert schedule.next_times(datetime(2026, 1, 1, tzinfo=UTC)) == []
-
-
-def test_queue_and_key_keeps_functions_apart():
-    assert queue_and_key("/a/b", "cd") != queue_and_key("/a/bc", "d")
-
-
-def test_run_headers_name_the_schedule():
-    assert AT_THREE.run_headers("s") == {"schedule": "s"}
 
 
 def test_cron_search_that_is_set_back_continues_at_the_next_hour():

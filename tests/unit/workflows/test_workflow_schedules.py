@@ -36,9 +36,25 @@ def test_schedule_without_overlap_waits_for_repaired_run(app, jobs, log, minutes
     repaired = getattr(oldest, repair)() or oldest
     jobs.advance("3m")
     assert [it.id for it in report.list(state="suspended")] == [repaired.id]
-    (schedule,) = app.client.tasks("/shop/schedules")
     with pytest.raises(raftq.InvalidRequest, match="has not ended"):
-        app.client.trigger_schedule(schedule.id)
+        app.client.trigger_schedule(report.queue)
     repaired.send("go")
     jobs.advance("1m")
     assert len(report.list(state="suspended")) == 1
+
+
+@pytest.mark.parametrize(("overlap", "expected"), [(True, ["old", "new"]), (False, ["old"])])
+def test_schedule_with_new_arguments_cancels_no_started_workflow(app, jobs, log, overlap, expected):
+    def fetch(url: str) -> None:
+        log.append(url)
+        raise raftq.RetryError("down", delay="1d")
+
+    @app.workflow
+    async def sync(flow, url: str) -> None:
+        await flow.step(fetch, url)
+
+    for url in ("old", "new"):
+        sync.options(key="k").schedule(raftq.Schedule("1m", overlap=overlap), url)
+        jobs.advance("1m")
+    assert log == expected
+    assert sync.list(state="cancelled") == []

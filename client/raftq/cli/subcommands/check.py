@@ -9,6 +9,7 @@ unfinished jobs (see ``replay_check``).
 """
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -249,8 +250,13 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
     from raftq.cli.replay_check import replay_jobs
     from raftq.wire.diagnosis import ARGUMENTS_REFUSED
 
-    replays = replay_jobs(invocation, modules)
+    replays, schedules = replay_jobs(invocation, modules)
     findings = []
+    counts = Counter(schedule.queue for schedule, _ in schedules)
+    for queue, (schedule, why) in {it.queue: (it, why) for it, why in schedules}.items():
+        message = f"{queue}: {why} (schedules that could not run: {counts[queue]}, such as {schedule.key!r})"
+        advice = f"accept the old arguments, or replace the schedules; see raftq schedules --path {queue}"
+        findings.append(Finding(CRITICAL, message, next_step=advice))
     for replay in replays:
         if reasons := replay.cannot_continue:
             id_, why = next(iter(reasons.items()))

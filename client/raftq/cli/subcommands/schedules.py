@@ -1,6 +1,6 @@
-"""``raftq schedules``: list the schedules of jobs. Its subcommands add, run, pause, resume and delete them."""
+"""``raftq schedules``: list the schedules of jobs. Its subcommands show, add, run, pause, resume and delete them."""
 
-from collections.abc import Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -20,18 +20,21 @@ from raftq.cli.invocation import (
 from raftq.cli.option_types import DURATION, MOMENT
 
 if TYPE_CHECKING:
-    from raftq import Client, Task
+    from raftq import Client, ScheduleInfo
+    from raftq.wire.schedule_documents import SetScheduleRequest
 
-CHANGES_PER_REQUEST: Final = 100
 MAX_NAMES_SHOWN: Final = 10  # the most function names to list in the warning about an unknown job
 _SUBCOMMANDS: Final = {
+    "Inspect": {
+        "get": Entry("schedules:get", "Show a schedule, its next times and its unfinished runs")
+    },
     "Change": {
         "add": Entry("schedules:add", "Run a job periodically"),
-        "trigger": Entry("schedules:trigger", "Enqueue the job of a schedule now"),
+        "trigger": Entry("schedules:trigger", "Enqueue a run of a schedule now"),
         "pause": Entry("schedules:pause", "Skip the runs of schedules until you resume them"),
         "resume": Entry("schedules:resume", "Resume paused schedules"),
         "rm": Entry("schedules:remove", "Delete schedules"),
-    }
+    },
 }
 
 
@@ -62,7 +65,7 @@ def command(ctx: click.Context, path: str, group: str | None) -> None:
         return
     invocation = ctx.ensure_object(Invocation)
     with invocation.client() as client:
-        _print_schedules(invocation, client, _read_schedules(invocation, client, path, group))
+        _print_schedules(invocation, client, client.schedules(path, group=group))
 
 
 @click.command(
@@ -112,50 +115,61 @@ def add(
     """Run JOB periodically, and print its next five runs.
 
     JOB is /APP/FUNCTION, SCHEDULE a cron expression with five fields or an interval such as 15m, and
-    ARGUMENTS a JSON object. The workers of the app enqueue the jobs. The default key is a hash of SCHEDULE,
+    ARGUMENTS a JSON object. The default key is a hash of SCHEDULE,
     ARGUMENTS, the time zone and the group. For a single run, use raftq task put JOB ARGUMENTS --at TIME.
     """
     from raftq.cli.subcommands.put import parse_value
-    from raftq.client.schedules import set_schedule
     from raftq.client.sync_client import bridge_of
+    from raftq.jobs.scheduling.in_code import send
+    from raftq.model.values import encode_json
     from raftq.wire.durations import duration_ms
+    from raftq.wire.schedule_documents import SetScheduleRequest
 
     _path, slash, name = job.rpartition("/")
     values = parse_value(arguments.encode())
     if not (slash and name and " " not in job and isinstance(values, dict)):
         raise click.UsageError("JOB is /APP/FUNCTION without spaces, and ARGUMENTS a JSON object.")
-    if (key := fields.pop("task_key")) is None:
+    if not (key := fields.pop("task_key")):
         identity = repr([fields["schedule"], values, fields["timezone"], fields["group"]])
         key = blake2b(identity.encode(), digest_size=8).hexdigest()
     fields |= {
         "queue": job,
         "key": key,
-        "arguments": values,
+        "arguments": encode_json(values),
         "overlap": not no_overlap,
         "jitter_ms": duration_ms(jitter),
         "expires_ms": None if expires is None else duration_ms(expires),
         "dry_run": invocation.dry_run,
         "idempotency_key": invocation.idempotency_key,
     }
+    request = SetScheduleRequest(**{name: it for name, it in fields.items() if it is not None})
     with invocation.client() as client:
-        id_ = bridge_of(client).run(partial(set_schedule, **fields))
-        _say_next_runs(invocation, fields, client.time())
+        reply = bridge_of(client).run(partial(send, request))
+        if reply.due is None:
+            invocation.say(
+                f"the schedule {'stays paused' if reply.paused else 'has no further runs, and is not kept'}"
+            )
+        else:
+            _say_next_runs(invocation, request, reply.due)
         _warn_if_unknown(invocation, client, job)
-        if invocation.dry_run:
-            invocation.say("dry run, nothing was changed")
-        elif tasks := client.tasks(id=id_):
-            _print_schedules(invocation, client, tasks)
-        else:  # the token may not read schedules
-            invocation.say(f"the schedule {id_} is saved")
+        _print_schedules(
+            invocation, client, [] if invocation.dry_run else client.schedules(job, key=key)
+        )
 
 
-def _say_next_runs(invocation: Invocation, fields: dict[str, Any], now_ms: int) -> None:
-    from msgspec import convert
+def _say_next_runs(invocation: Invocation, request: "SetScheduleRequest", due_ms: int) -> None:
+    """Calculate the runs here, because a dry run stores nothing to ask for."""
+    from raftq.wire.schedules import Schedule, jitter_seed
 
-    from raftq.wire.schedules import StoredSchedule
-
-    schedule, now = convert(fields, StoredSchedule), datetime.fromtimestamp(now_ms / 1000, UTC)
-    for run in schedule.parse().next_times(now, queue=schedule.jitter_seed()):
+    start, end, after = [
+        datetime.fromtimestamp(ms / 1_000, UTC) if isinstance(ms, int) else None
+        for ms in (request.start, request.end, due_ms - 1)
+    ]
+    assert after is not None
+    times = Schedule(
+        request.schedule, request.timezone, jitter=request.jitter_ms / 1_000, start=start, end=end
+    )
+    for run in times.next_times(after, queue=jitter_seed(request.queue, request.key)):
         invocation.say(f"runs at {run:%a %Y-%m-%d %H:%M:%S %Z}")
 
 
@@ -171,194 +185,158 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
         invocation.say(f"is the name correct? {job} has no jobs and no known worker{others}")
 
 
+@click.command(
+    "get",
+    cls=Subcommand,
+    examples=("raftq schedules get /shop/report", "raftq schedules get /shop/sync acme"),
+)
+@click.argument("job")
+@click.argument("name", default="", metavar="[KEY]")
+@table_options
+@connection_options
+@click.pass_obj
+def get(invocation: Invocation, job: str, name: str) -> None:
+    """Show a schedule, its next five times and its unfinished runs.
+
+    JOB is /APP/FUNCTION. Without KEY, this is the schedule in the function's code.
+    """
+    from raftq.cli import columns
+    from raftq.cli.documents import schedule_document, task_document
+    from raftq.cli.times import clock_in_zone, rfc3339
+    from raftq.wire.printable import printable
+
+    with invocation.client() as client:
+        schedule = client.schedule(job, name)
+        if invocation.printer.fmt in ("json", "jsonl"):
+            times, runs = (
+                map(rfc3339, schedule.next_times),
+                [task_document(it, with_value=False) for it in schedule.runs],
+            )
+            invocation.printer.document(
+                schedule_document(schedule) | {"next_times": [*times], "runs": runs}
+            )
+            return
+        invocation.printer.rows(columns.SCHEDULES, [schedule], now_ms=client.time(), footer=False)
+        invocation.say(f"arguments {columns.value_text(schedule.arguments)}")
+        for time_ms in schedule.next_times:
+            invocation.say(f"runs at {clock_in_zone(time_ms, schedule.timezone)}")
+        for run in schedule.runs:
+            invocation.say(f"the run {printable(run.id)} is {run.state}")
+
+
 @click.command("trigger", cls=Subcommand, examples=("raftq schedules trigger /shop/report",))
-@click.argument("name", metavar="ID|JOB")
+@click.argument("job")
+@click.argument("name", default="", metavar="[KEY]")
 @dry_run_option
 @connection_options
 @click.pass_obj
-def trigger(invocation: Invocation, name: str) -> None:
-    """Enqueue the job of a schedule now, even if it is paused, and print its id. The next run keeps its time.
+def trigger(invocation: Invocation, job: str, name: str) -> None:
+    """Enqueue a run of a schedule now, even if it is paused, and print its id. The next run keeps its time.
 
-    JOB is /APP/FUNCTION, if it has one schedule. A schedule without overlap refuses while its last job is unfinished.
+    JOB is /APP/FUNCTION. Without KEY, this is the schedule in the function's code. A schedule without overlap refuses
+    while a run is unfinished.
     """
-    from raftq.jobs.scheduling.scheduler import read_schedule
-
     with invocation.client() as client:
-        tasks = _read_schedules(invocation, client, "")
-        tasks = [task for task in tasks if name in (task.id, read_schedule(task).queue)]
-        _refuse_unknown(set() if tasks else {name})
-        if len(tasks) > 1:
-            raise click.UsageError(f"{name} has {len(tasks)} schedules: give the id of one.")
-        if id_ := client.trigger_schedule(tasks[0].id, dry_run=invocation.dry_run):
+        if id_ := client.trigger_schedule(job, name, dry_run=invocation.dry_run):
             click.echo(id_)
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")
 
 
-@click.command("pause", cls=Subcommand, examples=("raftq schedules pause /shop/report",))
-@click.argument("names", nargs=-1, required=True, metavar="ID|JOB...")
+def _selection(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the arguments and options that select schedules."""
+    command = click.option("--group", metavar="NAME", help="Only the schedules of this group.")(
+        command
+    )
+    return click.argument("path")(click.argument("name", required=False, metavar="[KEY]")(command))
+
+
+@click.command(
+    "pause",
+    cls=Subcommand,
+    examples=("raftq schedules pause /shop/report", "raftq schedules pause /shop/sync acme"),
+)
+@_selection
 @dry_run_option
-@table_options
 @connection_options
 @click.pass_obj
-def pause(invocation: Invocation, names: tuple[str, ...]) -> None:
-    """Skip the runs of schedules until you resume them. New workers leave them paused, too.
+def pause(invocation: Invocation, /, **selection: Any) -> None:
+    """Skip the runs of schedules until you resume them. A deploy or a replacement leaves them paused.
 
-    JOB is /APP/FUNCTION, and means all schedules of this function.
+    PATH is a function or an app. Without KEY, this pauses each of its schedules. To hold a whole function, whatever its
+    schedules are, use raftq queues pause.
     """
-    _set_paused(invocation, names, is_paused=True)
+    _apply(invocation, "pause_schedule", "paused", **selection)
 
 
 @click.command("resume", cls=Subcommand, examples=("raftq schedules resume /shop/report",))
-@click.argument("names", nargs=-1, required=True, metavar="ID|JOB...")
+@_selection
 @dry_run_option
-@table_options
 @connection_options
 @click.pass_obj
-def resume(invocation: Invocation, names: tuple[str, ...]) -> None:
-    """Resume paused schedules, from their next due time.
+def resume(invocation: Invocation, /, **selection: Any) -> None:
+    """Resume paused schedules, from their next time.
 
-    JOB is /APP/FUNCTION, and means all schedules of this function.
+    PATH is a function or an app. Without KEY, this resumes each of its schedules, even one that a tenant has paused.
     """
-    _set_paused(invocation, names, is_paused=False)
+    _apply(invocation, "resume_schedule", "resumed", **selection)
 
 
 @click.command(
     "rm",
     cls=Subcommand,
-    examples=("raftq schedules rm 4x2k9f01", "raftq schedules rm /shop --group acme"),
+    examples=("raftq schedules rm /shop/sync acme", "raftq schedules rm /shop --group acme"),
 )
-@click.argument("names", nargs=-1, required=True, metavar="ID|PATH...")
-@click.option(
-    "--group", metavar="NAME", help="Delete this group's schedules of the function or app PATH."
-)
+@_selection
 @dry_run_option
 @connection_options
 @click.pass_obj
-def remove(invocation: Invocation, names: tuple[str, ...], group: str | None) -> None:
-    """Delete schedules. Jobs that they have already enqueued are kept.
+def remove(invocation: Invocation, /, **selection: Any) -> None:
+    """Delete the schedules with KEY, or of a group. Jobs that they have already enqueued are kept.
 
-    A schedule declared in code is recreated when a worker starts: remove it from the code, or pause it.
+    PATH is a function or an app. The schedule in a function's code has the KEY ''. Its workers declare it again within a
+    minute: remove it from the code, or pause it.
     """
-    from raftq.cli.reports import report_count
-    from raftq.cli.targets import read_tasks
-    from raftq.wire.names import SCHEDULES_SUFFIX
-
-    if "" in names:  # such as "$UNSET", which would select every app
-        raise click.UsageError("ID and PATH cannot be empty.")
-    with invocation.client() as client:
-        if group is None:
-            tasks = read_tasks(client, names)
-        else:
-            found = [
-                it for path in names for it in _read_schedules(invocation, client, path, group)
-            ]
-            tasks = list({task.id: task for task in found}.values())
-        # Check the queue and not the value, so that a schedule with an invalid value can be deleted.
-        _refuse_unknown({task.id for task in tasks if not task.queue.endswith(SCHEDULES_SUFFIX)})
-        for task in tasks:
-            _delete(client, task, dry_run=invocation.dry_run)
-        report_count(invocation, len(tasks), "deleted")
+    if selection["name"] is None and selection["group"] is None:
+        raise click.UsageError("give a KEY or --group; raftq schedules lists them.")
+    _apply(invocation, "delete_schedule", "deleted", **selection)
 
 
-def _delete(client: "Client", task: "Task", *, dry_run: bool) -> None:
-    """Delete a schedule; by its key if it has one, because that works even while a worker enqueues its run."""
-    from raftq.client.schedules import delete_schedule
-    from raftq.client.sync_client import bridge_of
-    from raftq.errors import InvalidRequest
-    from raftq.jobs.scheduling.scheduler import read_schedule
-    from raftq.wire.schedules import queue_and_key
-
-    with suppress(InvalidRequest):
-        it = read_schedule(task)
-        # The value is untrusted, and must not name another schedule.
-        if (task.queue, task.key) == queue_and_key(it.queue, it.key):
-            bridge_of(client).run(
-                partial(
-                    delete_schedule, queue=it.queue, key=it.key, group=task.group, dry_run=dry_run
-                )
-            )
-            return
-    client.modify(deletes=[task], dry_run=dry_run)
-
-
-def _set_paused(invocation: Invocation, names: tuple[str, ...], *, is_paused: bool) -> None:
-    """Pause or resume schedules. A resumed schedule does not backfill skipped runs."""
-    from msgspec.structs import replace
-
-    from raftq.jobs.scheduling.scheduler import read_schedule
-
-    with invocation.client() as client:
-        now_ms = client.time()
-        changes, unchanged = [], []
-        unknown = set(names)
-        for task in _read_schedules(invocation, client, ""):
-            schedule = read_schedule(task)
-            if {task.id, schedule.queue}.isdisjoint(names):
-                continue
-            unknown -= {task.id, schedule.queue}
-            if schedule.paused == is_paused:  # a new due time would drop a run that is overdue
-                unchanged.append(task)
-                continue
-            updated = replace(schedule, paused=is_paused).with_next_due(now_ms)
-            # A schedule without further runs becomes ready now, so that a worker deletes it.
-            at = now_ms if updated.due is None else updated.due
-            changes.append(task.change(value=updated.value(), at=at))
-        _refuse_unknown(unknown)
-        changed: list[Task] = []
-        for start in range(0, len(changes), CHANGES_PER_REQUEST):
-            chunk = changes[start : start + CHANGES_PER_REQUEST]
-            changed += client.modify(changes=chunk, dry_run=invocation.dry_run).changed
-        _print_schedules(invocation, client, [*changed, *unchanged])
-
-
-def _refuse_unknown(names: set[str]) -> None:
-    """Raise NotFound if there are any ``names``, which belong to no schedule."""
+def _apply(
+    invocation: Invocation,
+    method: str,
+    done: str,
+    *,
+    path: str,
+    name: str | None,
+    group: str | None,
+) -> None:
+    """Call a method of the client for each selected schedule. One that is deleted meanwhile is skipped."""
     from raftq.errors import NotFound
 
-    if names:
-        raise NotFound(
-            f"there is no schedule {', '.join(sorted(names))}; raftq schedules lists them"
-        )
+    if not path:  # such as "$UNSET", which would select every app
+        raise click.UsageError("PATH cannot be empty.")
+    with invocation.client() as client:
+        schedules = client.schedules(path, group=group, key=name)
+        if not schedules and group is None:
+            raise NotFound(f"there is no such schedule at {path}; raftq schedules lists them")
+        for it in schedules:
+            with suppress(NotFound):
+                getattr(client, method)(
+                    it.queue, it.key, group=it.group, dry_run=invocation.dry_run
+                )
+    count = f"{len(schedules)} schedule{'' if len(schedules) == 1 else 's'}"
+    invocation.say(f"dry run: {count} would be {done}" if invocation.dry_run else f"{count} {done}")
 
 
-def _tasks_of(client: "Client", queue: str, group: str | None) -> "Iterator[Task]":
-    cursor = ""
-    while True:
-        page = client.jobs(cursor=cursor, queue=queue, group=group)
-        yield from (task for task in page.tasks if task.queue == queue)
-        if not (cursor := page.next):
-            return
-
-
-def _read_schedules(
-    invocation: Invocation, client: "Client", path: str, group: str | None = None
-) -> "list[Task]":
-    """Return the schedules of the functions at or below ``path``, sorted by next run. Warn about invalid ones."""
-    from raftq.cli.subcommands.queues import MAX_QUEUES
-    from raftq.errors import InvalidRequest
-    from raftq.jobs.scheduling.scheduler import read_schedule
-    from raftq.wire.jobs import is_under
-    from raftq.wire.names import SCHEDULES_SUFFIX
-
-    tasks = []
-    of_function = path.rpartition("/")[0] + SCHEDULES_SUFFIX
-    for queue in client.queues(prefix=[path, of_function] if path else "", limit=MAX_QUEUES):
-        if not queue.name.endswith(SCHEDULES_SUFFIX):
-            continue
-        for task in _tasks_of(client, queue.name, group):
-            try:
-                if is_under(read_schedule(task).queue, path) or not path:
-                    tasks.append(task)
-            except InvalidRequest as error:
-                invocation.say(str(error))
-    return sorted(tasks, key=lambda task: task.at)
-
-
-def _print_schedules(invocation: Invocation, client: "Client", tasks: "list[Task]") -> None:
+def _print_schedules(
+    invocation: Invocation, client: "Client", schedules: "list[ScheduleInfo]"
+) -> None:
     from raftq.cli import columns
 
-    now_ms = client.time() if invocation.printer.is_table else 0
-    invocation.printer.rows(columns.SCHEDULES, tasks, now_ms=now_ms)
     if invocation.dry_run:
         invocation.say("dry run, nothing was changed")
+        return
+    now_ms = client.time() if invocation.printer.is_table else 0
+    by_time = sorted(schedules, key=lambda it: (it.paused, it.due or 0))
+    invocation.printer.rows(columns.SCHEDULES, by_time, now_ms=now_ms)

@@ -34,7 +34,11 @@ from raftq.jobs.config import DEFAULT_POOL
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.history import warn_about_retention, write_retention
-from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code
+from raftq.jobs.scheduling.in_code import (
+    declare_schedules,
+    delete_removed_schedules,
+    schedule_in_code,
+)
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Modification
 from raftq.transport.api import WAITS_FOR_CAPACITY
@@ -67,9 +71,8 @@ _log: Final = logging.getLogger("raftq.worker")
 class DeploySync:
     """Keeps the stored schedules and limits of one worker's functions up to date."""
 
-    def __init__(self, functions: Mapping[str, JobDefinition], schedules: ScheduleRunner) -> None:
+    def __init__(self, functions: Mapping[str, JobDefinition]) -> None:
         self._functions = functions  # by queue
-        self._schedules = schedules
         self._current_queues: set[str] = set()  # the queues for which this code is current
 
     async def write(self, client: AsyncClient) -> None:
@@ -102,17 +105,10 @@ class DeploySync:
     async def _write(self, client: AsyncClient) -> None:
         await calls_of(client).learn_limits()
         current = await self._update_records(client, {it: {} for it in self._functions.values()})
-        newly_current = [
-            function for function in current if function.queue not in self._current_queues
-        ]
-        still_current = [function for function in current if function.queue in self._current_queues]
         await self._write_settings(client, current)
-        await self._schedules.write(client, newly_current, may_create=True)
-        # Write existing schedules again, in case a write has failed or was overwritten.
-        await self._schedules.write(
-            client,
-            [function for function in still_current if spec_of(function).config.schedule],
-            may_create=False,
+        await declare_schedules(client, current)
+        await delete_removed_schedules(
+            client, [it for it in current if it.queue not in self._current_queues]
         )
         self._current_queues = {function.queue for function in current}
 

@@ -21,7 +21,7 @@ _Work: TypeAlias = tuple[int, int]  # a number of tasks, and since when the firs
 
 def claimable_work(state: State, queue: Queue, now_ms: int) -> tuple[int, int | None]:
     """Return the number of claimable tasks, and since when one has waited, to about a second; None if there are none."""
-    if queue.paused or queue.is_snoozed or not queue.eligible_count():
+    if queue.paused or queue.is_snoozed or queue.role == "schedules" or not queue.eligible_count():
         return 0, None
     # Without workers, no log entry marks the time of a queue's next token or batch.
     now_ms = max(now_ms, state.now_ms)

@@ -8,7 +8,7 @@ more specific than a short one.
 
 from typing import Any, Final, NamedTuple
 
-from raftq.wire.names import MAX_LEASE_MS, prefix_of
+from raftq.wire.names import MAX_LEASE_MS, SCHEDULES_SUFFIX, prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import BatchSize, Burst, Count, Order, Positive, Rate
 from raftq_cluster.core.outcomes import Plan
@@ -241,7 +241,13 @@ class SettingsTable:
         return [self._rows[pattern] for pattern in sorted(self._rows)]
 
     def resolve(self, name: str) -> SettingsRow:
-        """Return the effective settings of a queue."""
+        """Return the effective settings of a queue. Limits on claims, such as a rate for an app, do not delay schedules."""
+        row = self._resolve(name)
+        if name.endswith(SCHEDULES_SUFFIX):
+            return SettingsRow(paused=row.paused, max_tasks=row.max_tasks)
+        return row
+
+    def _resolve(self, name: str) -> SettingsRow:
         if name in self._rows:
             return self._inherit(name, self._rows[name]._replace(pattern=""))
         for length in self._lengths:

@@ -1,4 +1,4 @@
-"""An index from a key to the tasks that use it. It is derived from the tasks, so snapshots do not contain it.
+"""Indexes from a key to the tasks that use it, and from a schedule to its runs. Both are derived, and in no snapshot.
 
 A key belongs to the queue into which its task was inserted, wherever the task moves. Of the tasks with one key, at most
 one is the *latest* use; the others have the field ``replaced``. ``handlers/task_keys`` has the rules.
@@ -7,18 +7,21 @@ one is the *latest* use; the others have the field ``replaced``. ``handlers/task
 from operator import attrgetter
 from typing import Any
 
-from raftq_cluster.core.field_types import OptionalFields, key_of
+from raftq_cluster.core.field_types import OptionalFields, key_of, schedule_of
 from raftq_cluster.core.tables.queue import Task
 
 
 class TaskKeys:
     """The latest use of each key, and the replaced uses that are still running."""
 
-    __slots__ = ("latest_by_key", "running_by_key")
+    __slots__ = ("latest_by_key", "running_by_key", "runs_by_schedule")
 
     def __init__(self) -> None:
         self.latest_by_key: dict[tuple[str, str], Task] = {}
         self.running_by_key: dict[tuple[str, str], dict[str, Task]] = {}  # the replaced ones, by id
+        self.runs_by_schedule: dict[
+            str, dict[str, Task]
+        ] = {}  # those in their function's queue, by id
 
     def latest(self, queue: str, key: str) -> Task | None:
         """Return the latest use of a key, or None if that task is deleted."""
@@ -48,7 +51,9 @@ class TaskKeys:
         return not fields.replaced and (fields.key_queue, fields.key) in self.latest_by_key
 
     def add(self, task: Task) -> None:
-        """Index a task by its current fields and queue. A task without a key is ignored."""
+        """Index a task by its current fields and queue. A task without a key or a schedule is ignored."""
+        if schedule := _open_run_of(task):
+            self.runs_by_schedule.setdefault(schedule, {})[task.id] = task
         if not key_of(task.shared.optional):
             return
         fields = OptionalFields(*task.shared.optional)
@@ -60,6 +65,10 @@ class TaskKeys:
 
     def remove(self, task: Task) -> None:
         """Undo ``add``."""
+        if schedule := _open_run_of(task):
+            del self.runs_by_schedule[schedule][task.id]
+            if not self.runs_by_schedule[schedule]:
+                del self.runs_by_schedule[schedule]
         if not key_of(task.shared.optional):
             return
         fields = OptionalFields(*task.shared.optional)
@@ -70,3 +79,8 @@ class TaskKeys:
             self.running_by_key[scoped].pop(task.id, None)
             if not self.running_by_key[scoped]:
                 del self.running_by_key[scoped]
+
+
+def _open_run_of(task: Task) -> str:
+    schedule = schedule_of(task.shared.optional)
+    return schedule if schedule and schedule.partition(" ")[0] == task.queue.name else ""

@@ -16,8 +16,7 @@ def is_worker_queue(queue: str) -> bool:
 
     A queue with ``gc=0`` that belongs to no function is not one of them: EntroQ's clients put expiring tasks there.
     """
-    role = role_of(queue)
-    return role == "schedules" or (role == "done" and role_of(work_queue_of(queue)) != "done")
+    return role_of(queue) == "done" and role_of(work_queue_of(queue)) != "done"
 
 
 def is_dead_lettered(role: Role, origin: str) -> bool:

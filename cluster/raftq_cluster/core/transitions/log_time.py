@@ -8,7 +8,7 @@ from raftq_cluster.core.state import MachineError, State
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.transitions import job_history, owned_logs
 
-MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
+MAX_ARRIVALS: Final = 1_000  # tasks that one entry makes ready at most (20 ms if each has a group)
 # Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
 MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed

@@ -6,7 +6,7 @@ const act = (path) => async (ids, options = {}) =>
 
 export const cancel = act('/v1/cancel')
 export const requeue = act('/v1/requeue')
-export const triggerSchedule = (id) => change('POST', '/v1/schedules/trigger', { id, claimant: claimant.name })
+export const triggerSchedule = (queue, key) => change('POST', '/v1/schedules/trigger', { queue, key, claimant: claimant.name })
 export const rerun = (id) => change('POST', '/v1/rerun', { id, claimant: claimant.name })
 
 export const isChanged = ({ outcome }) => ['cancelled', 'cancel_requested', 'deleted', 'requeued'].includes(outcome)

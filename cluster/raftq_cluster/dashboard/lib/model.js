@@ -2,7 +2,7 @@
 
 const DEAD_LETTER = '/err'
 const RESULTS = '/done/gc=0'
-const SCHEDULES = '/schedules'
+const SCHEDULES = '/raftq-schedules'
 
 export const deadLetterQueue = (name) => name + DEAD_LETTER
 export const resultQueue = (name) => name + RESULTS
@@ -32,7 +32,7 @@ const MAX_RULE = 60 // characters displayed
 const isName = (text, maxBytes) =>
   typeof text === 'string' && /^[^\p{C}\p{Z}]+$/u.test(text) && new TextEncoder().encode(text).length <= maxBytes
 
-// Parses a task of /APP/schedules; null if it is malformed. The value is untrusted.
+// Parses a task of /APP/raftq-schedules; null if it is malformed. The value is untrusted.
 export function parseSchedule({ value }) {
   const { queue, key, schedule: rule, timezone, last_job: lastJob, paused, unused_since: unused } = value ?? {}
   if (!isName(queue, 256) || typeof rule !== 'string' || !rule) return null

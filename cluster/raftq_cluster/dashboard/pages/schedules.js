@@ -1,4 +1,4 @@
-// Schedules: last and next runs. A schedule is a recurring task in the queue /APP/schedules.
+// Schedules: last and next runs. A schedule is a recurring task in the queue /APP/raftq-schedules.
 import { html } from '../lib/html.js'
 import { exact, formatDuration, formatTime, line, valuePreview, zone } from '../lib/format.js'
 import { state } from '../lib/icons.js'
@@ -151,7 +151,7 @@ async function withRuns(rows, group) {
   }))
   return Promise.all(rows.map(async ({ task, schedule }) => {
     const { queue, lastJob: id } = schedule
-    const records = (await latest.get(queue)).filter((each) => each.id === id || each.headers?.schedule === task.id)
+    const records = (await latest.get(queue)).filter((each) => each.id === id || each.schedule === task.value.key)
     if (id && ![...records, ...jobs].some((each) => each.id === id)) records.push(...await recordsOrNone({ queue, id }, 1))
     return { task, schedule, records: records.slice(0, RUNS), last: lastOf(schedule, jobs, records) }
   }))
@@ -195,8 +195,8 @@ class Schedules extends Page {
   }
 
   async run({ value: id }) {
-    const { schedule: { name } } = this.data.all.find(({ task }) => task.id === id)
-    await runAction(() => triggerSchedule(id), (job) => `${name} enqueued as ${job.id}`, line('raftq schedules trigger', [id]))
+    const { schedule: { name, queue }, task: { value: { key } } } = this.data.all.find(({ task }) => task.id === id)
+    await runAction(() => triggerSchedule(queue, key), (job) => `${name} enqueued as ${job.id}`, line('raftq schedules trigger', key ? [queue, key] : [queue]))
   }
 }
 

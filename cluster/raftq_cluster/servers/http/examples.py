@@ -8,6 +8,13 @@ from typing import Any, Final, NamedTuple, TypeAlias
 Json: TypeAlias = dict[str, Any]
 
 _NOW_MS: Final = 1_800_000_000_000
+_SCHEDULE_NAME: Final[dict[str, Any]] = {"queue": "/shop/report", "key": "acme"}
+_SCHEDULE: Final[dict[str, Any]] = _SCHEDULE_NAME | {
+    "group": "acme", "schedule": "0 3 * * *", "timezone": "Asia/Tokyo", "arguments": {"shop": "acme"}, "meta": {},
+    "jitter_ms": 0, "start": None, "end": None, "overlap": True, "priority": 0, "keep_ms": None, "expires_ms": None,
+    "history": True, "paused": False, "due": _NOW_MS, "error": "", "set_by": "web", "created": _NOW_MS - 60_000,
+    "last_job": "", "undeclared_since": None, "next_times": [], "runs": [],
+}  # fmt: skip
 _ID: Final = "w8k2m4tq9x3c1"
 
 
@@ -362,12 +369,14 @@ EXAMPLES: Final[dict[str, Example]] = {
             "timezone": "Asia/Tokyo",
             "arguments": {"shop": "acme"},
         },
-        {"id": _ID, "due": _NOW_MS},
+        {"due": _NOW_MS, "paused": False},
     ),
-    "delete_schedule": Example({"queue": "/shop/report", "key": "acme"}, {"deleted": True}),
-    "trigger_schedule": Example(
-        {"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/report"}
-    ),
+    "schedules": Example({"path": "/shop", "group": "acme"}, {"schedules": [_SCHEDULE]}),
+    "schedule": Example(_SCHEDULE_NAME, _SCHEDULE | {"next_times": [_NOW_MS]}),
+    "pause_schedule": Example(_SCHEDULE_NAME, {"due": None, "paused": True}),
+    "resume_schedule": Example(_SCHEDULE_NAME, {"due": _NOW_MS, "paused": False}),
+    "trigger_schedule": Example(_SCHEDULE_NAME, {"id": _ID, "queue": "/shop/report"}),
+    "delete_schedule": Example(_SCHEDULE_NAME, {"deleted": True}),
     "delete_tasks": Example(
         {"queue": "/mail/out/err", "err": "no such mailbox"},
         {"count": 120, "workflows": 0, "claimed": 0, "before": _NOW_MS},

@@ -94,14 +94,12 @@ def _signed(caller: Caller, operation: Any, needed: int) -> Operation:
     The header also gets the token's permissions, unless it has those in the bit mask ``needed`` everywhere. The
     fingerprint is bound to the token, so that another token cannot use the idempotency key to get a replay.
     """
-    key, fingerprint, _, _, by, _ = op.header_of(operation)
+    key, fingerprint, _, _, by, is_scheduler, _ = op.header_of(operation)
     if key and fingerprint != dialect.DEDUPLICATE:  # the state machine must recognize that one
         both = fingerprint + caller.name.encode()
         fingerprint = blake2b(both, digest_size=_FINGERPRINT_BYTES).digest()
     is_restricted = needed and not _has_everywhere(caller.grants, needed)
     grants = tuple(caller.grants) if is_restricted else None
-    header = op.RequestHeader(
-        key=key, fingerprint=fingerprint, token=caller.tenant, grants=grants, by=by
-    )
+    header = op.RequestHeader(key, fingerprint, caller.tenant, grants, by, is_scheduler)
     signed: Operation = op.replace_header(operation, header)
     return signed

@@ -13,17 +13,23 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, get_args
 
+from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem, ProblemKind
+from raftq.wire.names import SCHEDULES_SUFFIX, role_of
 from raftq.wire.worker_names import place_of
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
-from raftq_cluster.core.queries import StuckQueues, Time
+from raftq_cluster.core.queries import Failures, StuckQueues, Time
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.capacity_problems import capacity_problems
 from raftq_cluster.service.diagnostics.held_slots import held_slot_problems
 from raftq_cluster.service.diagnostics.node_problems import commit_problems, node_problems
 from raftq_cluster.service.diagnostics.stalled_workers import stall_problems
-from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND, task_problems
+from raftq_cluster.service.diagnostics.task_problems import (
+    MAX_FAILURES,
+    MAX_PROBLEMS_PER_KIND,
+    task_problems,
+)
 from raftq_cluster.service.diagnostics.waiting_reasons import (
     UNSERVED_MS,
     lacks_pool,
@@ -81,6 +87,7 @@ async def find_problems(
         *await capacity_problems(service, status, now_ms),
         *_unserved_queue_problems(unserved),
         *_pool_problems(without_pool),
+        *await _schedule_problems(service, queues, only, is_full=bool(status.capacity.lacks)),
         *await task_problems(service, status, now_ms, only, explained),
         *await stall_problems(service, claimable, now_ms),
         *stuck,
@@ -143,6 +150,29 @@ def _pool_problems(queues: Sequence[QueueStats]) -> Iterator[Problem]:
             tasks=queue.ready,
             queue=queue.name,
         )
+
+
+async def _schedule_problems(
+    service: ServiceApi, stuck: Sequence[QueueStats], only: Collection[str], *, is_full: bool
+) -> list[Problem]:
+    """Report the schedules whose runs were refused, and those that the scheduler has not reached."""
+    failures = (await service.read(Failures((), MAX_FAILURES, retried=True), stale=True)).value
+    overdue = [(it.queue, it.example, it.tasks, 0) for it in failures]
+    why = "the store is full" if is_full else "more are due than the nodes can enqueue"
+    overdue += [(it.name, why, it.ready, it.oldest_ready_at or 0) for it in stuck if not it.paused]
+    return [
+        Problem(
+            kind="schedule_overdue",
+            what=f"Schedules of {queue.removesuffix(SCHEDULES_SUFFIX) or '/'} are overdue",
+            why=f"Their runs are not enqueued: {why}.",
+            do=command_line("raftq schedules --path", queue.removesuffix(SCHEDULES_SUFFIX) or "/"),
+            since=since,
+            tasks=count,
+            queue=queue,
+        )
+        for queue, why, count, since in overdue
+        if role_of(queue) == "schedules" and (not only or queue in only)
+    ][:MAX_PROBLEMS_PER_KIND]
 
 
 async def _late_queue_problems(

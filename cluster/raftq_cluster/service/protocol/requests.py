@@ -24,7 +24,7 @@ from raftq.wire.history import MAX_LOG_BYTES
 from raftq.wire.names import is_done_queue, is_sqs_queue
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import OptionalTuple, with_fields
+from raftq_cluster.core.field_types import OptionalTuple, schedule_name, with_fields
 from raftq_cluster.core.request_header import HeaderTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.core.trimming import trimmed_operation
@@ -125,6 +125,25 @@ def modify_of(service: Builder, document: wire.ModifyRequest) -> op.Modify:
         return draft
     header = op.RequestHeader(key=key, fingerprint=fingerprint_of(key, draft), by=by)
     return with_ids(service, draft, header if key or by else ())
+
+
+def as_run(modify: op.Modify, key: str, scheduled_at: int) -> op.Modify:
+    """Return a modification whose only insert is a run of its function's schedule with ``key``. No document can say so."""
+    (insert,) = modify.inserts
+    name = schedule_name(insert.queue, key)
+    optional = with_fields(insert.optional, schedule=name, scheduled_at=scheduled_at)
+    return modify._replace(inserts=[insert._replace(optional=optional)])
+
+
+def with_fingerprint(modify: op.Modify, request: wire.Document) -> op.Modify:
+    """Return a modification with the fingerprint of the request that it carries out.
+
+    A retry then gets the first outcome, even if what the modification was made from has changed or is gone.
+    """
+    if not op.header_of(modify).key:
+        return modify
+    digest = blake2b(json.encode([type(request).__name__, request]), digest_size=_FINGERPRINT_BYTES)
+    return op.with_header(modify, fingerprint=digest.digest())  # type: ignore[no-any-return] # it keeps its class
 
 
 def modify_and_claim_of(

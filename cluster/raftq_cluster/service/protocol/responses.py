@@ -76,6 +76,9 @@ def task_document(
         task.reason_code = optional.reason_code or UNSET
         task.parent, task.suspended = optional.parent or UNSET, optional.suspended or UNSET
         task.batch, task.max_batch = optional.batch or UNSET, optional.max_batch or UNSET
+        if optional.schedule:
+            task.schedule = optional.schedule.partition(" ")[2]
+            task.scheduled_at = optional.scheduled_at
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
         if with_value and optional.job_header:

@@ -36,6 +36,8 @@ from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.jobs import data_bytes
 from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute, holding
+from raftq_cluster.service.protocol.requests import as_run, modify_of
+from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.protocol.task_logs import check_payload_nesting
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workflows import listing
@@ -153,6 +155,12 @@ class Store:
     async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
         """Modify only within a task's function. Since it was read, the task may have moved, or another have taken its id."""
         await self.ask("modify", document, task.queue)
+
+    async def write_run(self, run: wire.Task, document: wire.ModifyRequest) -> None:
+        """Like :meth:`write`, and the inserted task becomes a run of the same schedule and time."""
+        modify = as_run(modify_of(self.client, document), run.schedule or "", run.scheduled_at or 0)
+        self.index, (outcome,) = await self._within(run.queue).run([modify])
+        checked(outcome, self.index, Modified)
 
     async def interpret(
         self, task: wire.Task, function: Callable[[Logs], T], other_bytes: int = 0
@@ -357,7 +365,10 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
     modification = succession(old, plan, id_, store.client.limits, now_ms)
     modification.dry_run = request.dry_run
-    await store.write(old, modification)
+    if old.scheduled_at and not request.dry_run:
+        await store.write_run(old, modification)
+    else:
+        await store.write(old, modification)
     return id_
 
 

@@ -169,7 +169,7 @@ def test_pause_of_path_applies_to_all_work_queues_or_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pauses, "MAX_PREFIX_PAUSES", 3)
-    table, queues = TaskTable(), ["/a/f", "/a/g/err", "/a/schedules", "/ab/f"]
+    table, queues = TaskTable(), ["/a/f", "/a/g/err", "/ab/f"]
 
     def paused(group: str) -> list[str]:
         return [it for it in [*queues, "/a/g"] if table.ask(Groups(it, group=group))[0].pause]

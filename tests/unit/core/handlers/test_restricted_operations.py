@@ -209,7 +209,6 @@ def test_restricted_with_all_permissions_equals_unrestricted() -> None:
 @pytest.mark.parametrize(
     ("destination", "value", "needs_change"),
     [
-        ("/mine/schedules", b"1", True),
         ("/mine/job", None, False),
         ("/others", None, False),
         ("/others/job", None, True),

@@ -616,9 +616,12 @@ BEGIN
         RAISE EXCEPTION 'raftq: role % may not insert into queue %', caller, queue USING ERRCODE = 'insufficient_privilege',
             HINT = format('To allow it, run: INSERT INTO raftq.permission VALUES (%L, %L)', caller, queue);
     END IF;
+    IF strpos(queue, '/raftq-schedules') > 0 THEN
+        RAISE EXCEPTION 'raftq: queue % is reserved for schedules', queue USING ERRCODE = 'invalid_parameter_value';
+    END IF;
     -- What workers trust needs "change". The node checks that again, but by then the caller has committed.
     IF NOT v_may_change AND (
-        queue LIKE ANY (ARRAY['%/done/gc=0', '%/schedules'])
+        queue LIKE '%/done/gc=0'
         OR job_header ?| ARRAY['fork_of', 'incompatible_since', 'progress', 'runs', 'successor', 'validated']
     ) THEN
         RAISE EXCEPTION 'raftq: role % needs may_change to insert this task into queue %', caller, queue

@@ -1,0 +1,60 @@
+"""Declare the schedules of ``@app.job`` and ``@app.workflow``. The nodes run them, and keep their state, such as a pause.
+
+Current code without a function's schedule deletes it, unless an operator has paused it. If the function is gone too, no
+worker declares the schedule any more, and the nodes delete it after a week.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+
+from raftq.client.async_client import AsyncClient, calls_of
+from raftq.errors import PermissionDenied, TooLarge
+from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.wire.schedule_documents import IN_CODE, ScheduleReply, SetScheduleRequest
+from raftq.wire.schedules import Schedule
+
+
+def request_for(function: JobDefinition, times: Schedule, **fields: Any) -> SetScheduleRequest:
+    """Return the request that sets a schedule of a function, with those of the other ``fields`` that are not None."""
+    fields |= {"start": times.start_ms, "end": times.end_ms}
+    return SetScheduleRequest(
+        queue=function.queue,
+        schedule=times.text,
+        timezone=times.timezone,
+        jitter_ms=times.jitter_ms,
+        overlap=times.overlap,
+        **{name: it for name, it in fields.items() if it is not None},
+    )
+
+
+def schedule_in_code(function: JobDefinition) -> SetScheduleRequest | None:
+    """Return the schedule that the code defines for a function, or None."""
+    config = spec_of(function).config
+    if config.schedule is None:
+        return None
+    return request_for(function, config.schedule, key=IN_CODE, expires_ms=config.expires_ms)
+
+
+async def send(request: SetScheduleRequest, client: AsyncClient) -> ScheduleReply:
+    """Set a schedule. A node writes nothing if it is unchanged."""
+    request.claimant, key = client.claimant, request.idempotency_key
+    return await calls_of(client).change("set_schedule", request, ScheduleReply, key)
+
+
+async def declare_schedules(client: AsyncClient, functions: Collection[JobDefinition]) -> None:
+    """Store the schedules that the code defines. Raises ``PermissionDenied`` if the token may not."""
+    for request in filter(None, map(schedule_in_code, functions)):
+        await send(request, client)
+
+
+async def delete_removed_schedules(
+    client: AsyncClient, functions: Collection[JobDefinition]
+) -> None:
+    """Delete the stored schedules of those functions whose code has none, as far as the token may list them."""
+    without = {it.queue: it.app.path for it in functions if spec_of(it).config.schedule is None}
+    for path in dict.fromkeys(without.values()):
+        with suppress(PermissionDenied, TooLarge):
+            for stored in await client.schedules(path, key=IN_CODE):
+                if stored.queue in without and not stored.paused:
+                    await client.delete_schedule(stored.queue)

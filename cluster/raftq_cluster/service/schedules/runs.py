@@ -1,0 +1,148 @@
+"""Decide what a due time or a trigger does to a schedule and to its open runs, which have not ended or failed. Pure.
+
+The open runs that count are the last one, or without overlap all of them:
+
+    if a run                                    then                       a new run is enqueued
+    is running, or is a workflow in progress    nothing happens to it      only with overlap
+    has old arguments                           it is cancelled            yes
+    waits for a retry                           it is retried now          no
+    waits for a worker                          its ``expires`` restarts   no
+    is snoozed or incompatible                  nothing happens to it      no
+
+So a schedule without workers has one waiting run, which stands for all that were missed.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import UNSET, Raw, json
+from msgspec.structs import replace
+
+from raftq.wire import documents as wire
+from raftq.wire.durations import DAY_MS
+from raftq.wire.job_header import META
+from raftq.wire.names import HISTORY_HEADER, is_for_schedules, role_of, schedules_queue
+from raftq.wire.schedule_documents import IN_CODE
+from raftq.wire.schedules import NEVER_MS
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.protocol.requests import Builder, as_run, modify_of
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules.stored import NO_FIELDS, StoredSchedule
+
+MAX_RUNS: Final = 100  # of one schedule that are read
+# A schedule in code is deleted if no worker declares it for this long, because its function may be gone.
+UNDECLARED_MS: Final = 7 * DAY_MS
+_CORRECTED: Final = "its schedule has new arguments"
+
+
+def is_function(queue: str) -> bool:
+    """Return whether a queue can have schedules."""
+    _app, slash, name = queue.rpartition("/")
+    return bool(slash and name) and role_of(queue) == "work" and not is_for_schedules(queue)
+
+
+def open_runs(schedule: StoredSchedule) -> Tasks:
+    """Return the query for the open runs of a schedule."""
+    return Tasks(schedule.queue, "", (), MAX_RUNS, omit_values=True, schedule=schedule.key)
+
+
+def advance(
+    task: wire.Task, schedule: StoredSchedule, runs: Sequence[wire.Task], run_id: str
+) -> wire.ModifyRequest:
+    """Return the modification for a schedule that was just claimed. It sets the next time, and may insert a run."""
+    _check_target(task, schedule)  # an import can store any value
+    document, now_ms = wire.ModifyRequest(), task.modified
+    verdicts = [_gives_way(task, schedule, run, document.changes) for run in runs]
+    expires_ms = schedule.expires_ms  # counts from the time of the run
+    if expires_ms:
+        expires_ms += schedule.last_due_ms(now_ms) - now_ms
+    if all(verdicts) and not (schedule.expires_ms and (expires_ms or 0) <= 0):
+        document.inserts = [_run_of(task, schedule, run_id, expires_ms)]
+        schedule = replace(schedule, last_job=run_id, is_corrected=False)
+    since = (schedule.undeclared_since or now_ms) if schedule.key == IN_CODE else None
+    is_abandoned = since is not None and now_ms - since > UNDECLARED_MS
+    due = None if is_abandoned else schedule.next_ms(now_ms)
+    return storing(document, task, replace(schedule, due=due, undeclared_since=since))
+
+
+def trigger(
+    task: wire.Task, schedule: StoredSchedule, runs: Sequence[wire.Task], run_id: str
+) -> wire.ModifyRequest:
+    """Return the modification for an extra run. Without overlap, it changes the schedule, so that only one run starts."""
+    _check_target(task, schedule)
+    document = wire.ModifyRequest(inserts=[_run_of(task, schedule, run_id, schedule.expires_ms)])
+    if schedule.overlap:
+        return document
+    for run in runs:
+        if not _gives_way(task, schedule, run, document.changes):
+            raise Refusal("invalid", f"the last run, {run.id}, has not ended")
+    return storing(document, task, replace(schedule, last_job=run_id, is_corrected=False))
+
+
+def storing(
+    document: wire.ModifyRequest, task: wire.Task, schedule: StoredSchedule
+) -> wire.ModifyRequest:
+    """Add the part that stores a schedule in its task, or deletes one that has ended. A paused one never becomes ready."""
+    if schedule.due is None and not schedule.paused:
+        document.deletes.append(wire.Delete(id=task.id, version=task.version))
+    else:
+        change = wire.Change(id=task.id, version=task.version, at=schedule.due or NEVER_MS, err="")
+        change.value, change.priority = Raw(json.encode(schedule)), task.priority
+        document.changes.append(change)
+    return document
+
+
+def operation_of(service: Builder, document: wire.ModifyRequest, key: str, at_ms: int) -> op.Modify:
+    """Build a modification that may write schedules. A job that it inserts is the run of ``key`` for ``at_ms``."""
+    modify = modify_of(service, document)
+    if modify.inserts and is_function(modify.inserts[0].queue):
+        modify = as_run(modify, key, at_ms)
+    return op.with_header(modify, is_scheduler=True)  # type: ignore[no-any-return] # it keeps its class
+
+
+def _check_target(task: wire.Task, schedule: StoredSchedule) -> None:
+    if not (is_function(schedule.queue) and schedules_queue(schedule.queue) == task.queue):
+        raise Refusal("invalid", f"a schedule in {task.queue} cannot enqueue in {schedule.queue}")
+
+
+def _gives_way(
+    task: wire.Task, schedule: StoredSchedule, run: wire.Task, changes: list[wire.Change]
+) -> bool:
+    """Return whether an open run allows a new one. Add what happens to it to ``changes``."""
+    is_workflow = run.kind == "workflow"
+    # A job that is older than the schedule belongs to a deleted one with the same key.
+    is_outdated = (schedule.is_corrected and run.id == schedule.last_job) or (
+        run.created < task.created and not is_workflow
+    )
+    # A workflow that has started is never cancelled, because that would undo its steps.
+    is_in_progress = is_workflow and run.claims > 0 and (is_outdated or not run.err)
+    if is_in_progress or run.state in ("running", "cancelled"):  # the latter is still held
+        return schedule.overlap
+    change = wire.Change(id=run.id, version=run.version)
+    if is_outdated:
+        changes.append(replace(change, cancel=_CORRECTED))
+    elif run.reason_code == "step_failed":
+        changes.append(replace(change, delay_ms=0, err=""))
+    elif (run.state == "retrying" and run.reason_code != "incompatible") or (
+        run.state == "waiting" and run.expires_ms and not run.claims
+    ):
+        changes.append(replace(change, delay_ms=0))
+    return is_outdated
+
+
+def _run_of(
+    task: wire.Task, schedule: StoredSchedule, id_: str, expires_ms: int | None
+) -> wire.Insert:
+    """Return the insert of a run. The function's record supplies its kind, and the options that the schedule lacks."""
+    return wire.Insert(
+        queue=schedule.queue,
+        id=id_,
+        value=schedule.arguments,
+        group=task.group or "",
+        priority=task.priority,
+        expires_ms=UNSET if expires_ms is None else expires_ms,
+        keep_ms=UNSET if schedule.keep_ms is None else schedule.keep_ms,
+        headers={} if schedule.history else {HISTORY_HEADER: "off"},
+        job_header=UNSET if schedule.meta == NO_FIELDS else Raw(json.encode({META: schedule.meta})),
+    )

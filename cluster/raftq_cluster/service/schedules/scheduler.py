@@ -1,0 +1,151 @@
+"""Enqueue the runs of due schedules, in the background.
+
+The leader claims a batch of schedules, reads their open runs, and submits one modification for each. That inserts the
+run and sets the next time at the claimed version, so no failover loses or repeats a run. With PostgreSQL, every node
+counts as the leader, and the claims divide the work. If a node dies, its batch is late by ``LEASE_MS``.
+
+Runs have no token, and count as new work in the quotas of their prefix. A schedule whose run is refused, or that this
+node cannot read, stays due: it gets the error, and is tried again. In a full store, nothing is claimed at all.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from typing import Final, Protocol
+
+from raftq_cluster.backends.api import Backend, BackendError
+from raftq_cluster.backends.lasting_failure import LastingFailure
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Claimed, Outcome, Refused, TaskRow
+from raftq_cluster.core.queries import DueSchedules, Tasks
+from raftq_cluster.service.protocol.requests import Builder
+from raftq_cluster.service.protocol.responses import task_document
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules import runs
+from raftq_cluster.service.schedules.stored import UNREADABLE, decode_schedule
+
+INTERVAL_S: Final = 0.1
+BATCH_SIZE: Final = 100
+LEASE_MS: Final = 5_000
+MAX_RETRY_MS: Final = 30_000
+CLAIMANT: Final = "raftq-scheduler"
+_SLICE_SIZE: Final = (
+    10  # schedules per turn of the event loop; a cron expression can take milliseconds
+)
+_MAX_REST_S: Final = 1.0  # a slower batch has waited for a leader or a database
+_MAX_ERROR_CHARS: Final = 400
+_HEADER: Final = op.RequestHeader(is_scheduler=True)
+
+
+class _Service(Builder, Protocol):
+    def run(
+        self, operations: Sequence[op.Operation]
+    ) -> Awaitable[tuple[int, Sequence[Outcome]]]: ...
+
+    def is_full(self) -> bool: ...
+
+
+class Scheduler:
+    """Runs the schedules of this node's shard. It writes through the service, which adds the storage limits."""
+
+    def __init__(self, backend: Backend, service: _Service) -> None:
+        self._backend, self._service = backend, service
+        self._task: asyncio.Task[None] | None = None
+        self.failure = LastingFailure("schedules cannot be run")
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="scheduler")
+
+    async def stop(self) -> None:
+        """Stop the scheduler, even in the middle of a batch. Idempotent."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            started_s, count = loop.time(), 0
+            try:
+                count = await self._run_batch()
+                self.failure.clear()
+            except Exception as error:  # noqa: BLE001 - the next batch tries again
+                self.failure.note_bug(error)
+            # Rest as long as the batch took, so that schedules leave half of the event loop's time to clients.
+            rest_s = min(loop.time() - started_s, _MAX_REST_S)
+            await asyncio.sleep(rest_s if count == BATCH_SIZE else max(rest_s, INTERVAL_S))
+
+    async def sweep(self) -> None:
+        """Run batches until no schedule is due. For nodes without background tasks."""
+        while await self._run_batch():
+            pass
+
+    async def _run_batch(self) -> int:
+        """Handle some of the due schedules, and return their number."""
+        with suppress(BackendError):  # an outage or an import; the leases expire
+            if queues := await self._due_queues():
+                claim = op.Claim(op.CLAIM, _HEADER, CLAIMANT, queues, LEASE_MS, BATCH_SIZE, False)
+                _, (claimed,) = await self._service.run([claim])
+                if isinstance(claimed, Claimed) and claimed.tasks:
+                    await self._advance(claimed.tasks)
+                    return len(claimed.tasks)
+        return 0
+
+    async def _due_queues(self) -> tuple[str, ...]:
+        backend = self._backend
+        queues: tuple[str, ...] | None = (await backend.read(DueSchedules(), stale=True)).value
+        if queues is None:
+            return ()
+        due_ms = backend.next_due_ms()
+        if not (queues or (due_ms is not None and due_ms <= backend.now_ms())):
+            return ()
+        status = backend.status()
+        if not (status.ready and status.leader == status.node) or self._service.is_full():
+            return ()
+        if not queues:  # without waiting claims, nothing else advances the log time
+            await self._service.run([op.Tick()])
+        return queues or (await backend.read(DueSchedules(), stale=True)).value or ()
+
+    async def _advance(self, rows: tuple[TaskRow, ...]) -> None:
+        modifications = []
+        for number, row in enumerate(rows, 1):
+            try:
+                modifications.append(await self._modification(row))
+            except (*UNREADABLE, Refusal) as error:
+                modifications.append(_postponed(row, str(error)))
+            if not number % _SLICE_SIZE:
+                await asyncio.sleep(0)
+        _, outcomes = await self._service.run(modifications)
+        # After a conflict, a run or the schedule has just changed. That is no error.
+        retries = [
+            _postponed(row, "" if outcome.code == "dependency" else outcome.detail)
+            for row, outcome in zip(rows, outcomes, strict=True)
+            if isinstance(outcome, Refused)
+        ]
+        if retries:
+            await self._service.run(retries)
+
+    async def _modification(self, row: TaskRow) -> op.Modify:
+        schedule, now_ms = decode_schedule(row.data), row.modified
+        query = runs.open_runs(schedule)
+        if schedule.overlap:
+            query = Tasks(schedule.queue, "", (schedule.last_job,), 1, omit_values=True)
+        # This node has applied the claim, so a stale read is new enough.
+        found = (await self._backend.read(query, stale=True)).value
+        task, *open_runs = [
+            task_document(it, with_value=False, now_ms=now_ms) for it in (row, *found)
+        ]
+        document = runs.advance(task, schedule, open_runs, self._service.new_id())
+        document.claimant = CLAIMANT
+        return runs.operation_of(self._service, document, schedule.key, schedule.due or now_ms)
+
+
+def _postponed(row: TaskRow, error: str) -> op.Modify:
+    """Return the release of a schedule that stays due. The delay doubles with the time for which it is overdue."""
+    overdue_ms = MAX_RETRY_MS
+    with suppress(*UNREADABLE):
+        overdue_ms = row.modified - (decode_schedule(row.data).due or 0)
+    delay_ms = min(max(overdue_ms, 1_000), MAX_RETRY_MS) if error else 1
+    change = op.Change(row.id, row.version, None, op.DELAY, delay_ms, err=error[:_MAX_ERROR_CHARS])
+    return op.Modify(op.MODIFY, _HEADER, CLAIMANT, changes=[change])

@@ -1,0 +1,334 @@
+"""Carry out the verbs that read, set, pause, resume, trigger and delete schedules.
+
+Each verb checks the client's permissions, and then acts with the node's. It reads the schedule's task, writes it at that
+version, and starts over after a conflict. If the scheduler holds the task, the verb wins, and a run that is due stays due.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import UNSET, Raw, json
+from msgspec.structs import asdict, replace
+
+from raftq.wire import documents as wire
+from raftq.wire import schedule_documents as api
+from raftq.wire.jobs import NewJobReply, is_under
+from raftq.wire.names import FUNCTIONS_SUFFIX, schedules_queue
+from raftq.wire.queues import QueuesRequest
+from raftq_cluster.backends.api import FIRST_PAGE
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.operations import UNLIMITED
+from raftq_cluster.core.outcomes import Modified, Refused
+from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ
+from raftq_cluster.core.queries import Time
+from raftq_cluster.service import paths
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.jobs import rules
+from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, queues_under
+from raftq_cluster.service.names import check_group, check_queue, check_task_key
+from raftq_cluster.service.protocol.long_replies import compute
+from raftq_cluster.service.protocol.requests import with_fingerprint
+from raftq_cluster.service.protocol.responses import checked, task_document
+from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
+from raftq_cluster.service.schedules import runs
+from raftq_cluster.service.schedules.stored import UNREADABLE, StoredSchedule, decode_schedule
+
+MAX_ARGUMENT_BYTES: Final = 16 << 10  # they are written again for each run
+NEXT_TIMES: Final = 5
+_MAX_TRIES: Final = 20
+_ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
+
+
+class _Access:
+    """One request's access to a schedule. :meth:`read` sets ``index``, ``task`` and ``now_ms``."""
+
+    def __init__(
+        self, call: Call, client: ServiceApi, request: api.ScheduleRequest | api.GetScheduleRequest
+    ) -> None:
+        check_queue(request.queue)
+        check_task_key(request.key)
+        if not runs.is_function(request.queue):
+            detail = f"{request.queue} is no function: write /APP/FUNCTION"
+            raise Refusal("invalid", detail, field="queue")
+        self._call, self._client, self._request = call, client, request
+        self.queue = schedules_queue(request.queue)
+        check_queue(self.queue)
+        # A hash, because the function and the key together can be longer than a task's key.
+        self.key = blake2b(f"{request.queue} {request.key}".encode(), digest_size=16).hexdigest()
+        self._node = client.with_permissions(ALL & ~ADMIN, self.queue, request.queue)
+        self.task: wire.Task | None = None
+        self.index = self.now_ms = 0
+
+    async def require(self, *permissions: int, enqueues: bool = False) -> None:
+        """Require permissions on the app's schedules, and if the request ``enqueues``, ``insert`` on the function."""
+        needs = [(permission, self.queue) for permission in permissions]
+        needs += [(INSERT, self._request.queue)] if enqueues else []
+        if self._request.key == api.IN_CODE and permissions != (READ,):
+            needs.append((CHANGE, self._request.queue.rpartition("/")[0] + FUNCTIONS_SUFFIX))
+        for permission, name in needs:
+            if not await self._client.allows(permission, name):
+                raise refusal_of(forbidden(permission, name))
+
+    async def read(self) -> None:
+        listing = wire.TasksRequest(queue=self.queue, key=self.key)
+        self.index, reply = await self._call(self._node, "tasks", listing)
+        self.task = next(iter(reply.tasks), None)
+        now_ms = (await self._client.read(Time(), stale=True)).value
+        # Another shard's clock may be ahead.
+        self.now_ms = max(now_ms, self.task.modified if self.task else 0)
+
+    def missing(self) -> Refusal:
+        which = f"with the key {self._request.key!r}" if self._request.key else "in its code"
+        return Refusal("task_not_found", f"{self._request.queue} has no schedule {which}")
+
+    def found(self) -> tuple[wire.Task, StoredSchedule]:
+        """Return the task and the schedule that were read. Raises ``Refusal``, or one of ``UNREADABLE``."""
+        if self.task is None:
+            raise self.missing()
+        return self.task, decode_schedule(self.task.value or b"")
+
+    async def open_runs(self, schedule: StoredSchedule) -> list[wire.Task]:
+        rows = (await self._node.read(runs.open_runs(schedule))).value
+        return [task_document(row, with_value=False, now_ms=self.now_ms) for row in rows]
+
+    async def write(
+        self, plan: Callable[[], Awaitable[wire.ModifyRequest | None]]
+    ) -> Modified | None:
+        """Read, and apply what ``plan`` returns, until there is no conflict. Return None if nothing was applied."""
+        request = self._request
+        assert isinstance(request, api.ScheduleRequest)
+        check_group(request.group)
+        for _ in range(_MAX_TRIES):
+            await self.read()
+            self._check_group(request)
+            try:
+                document = await plan()
+            except UNREADABLE as error:
+                raise Refusal("invalid", str(error)) from None
+            if document is None or request.dry_run:
+                return None
+            holder = rules.acting_on(self.task, request.claimant) if self.task else None
+            document.claimant = holder.claimant if holder else request.claimant
+            document.by, document.idempotency_key = (
+                holder.by if holder else "",
+                request.idempotency_key,
+            )
+            modify = runs.operation_of(self._client, document, request.key, self.now_ms)
+            self.index, (outcome,) = await self._node.run([with_fingerprint(modify, request)])
+            if not (isinstance(outcome, Refused) and outcome.code == "dependency"):
+                break
+            if outcome.failed[0].id == self.key:  # the refusal of ``probe``
+                return None
+            # The conflict is now the outcome of that idempotency key. A client's retry follows the same chain of keys.
+            if used := request.idempotency_key.encode():
+                request = replace(
+                    request, idempotency_key=blake2b(used, digest_size=16).hexdigest()
+                )
+        return checked(outcome, self.index, Modified)
+
+    def probe(self) -> wire.ModifyRequest:
+        """Return a modification that only finds the outcome of an earlier request with the same idempotency key."""
+        return rules.probe(self.key)
+
+    def _check_group(self, request: api.ScheduleRequest) -> None:
+        names_group = request.group or isinstance(request, api.SetScheduleRequest)
+        if self.task is not None and names_group and (self.task.group or "") != request.group:
+            detail = (
+                f"the schedule {request.key!r} of {request.queue} has {'another' if self.task.group else 'no'} group:"
+                " put the group into the key, or delete that schedule first"
+            )
+            raise Refusal("invalid", detail, field="group")
+
+
+async def set_schedule(
+    call: Call, client: ServiceApi, request: api.SetScheduleRequest
+) -> tuple[int, api.ScheduleReply]:
+    """Create, replace or end a schedule. Raises ``Refusal``."""
+    access = _Access(call, client, request)
+    await access.require(INSERT, CHANGE, enqueues=True)
+    await client.wait_for_slot()  # a cron expression that rarely matches takes milliseconds
+    wanted = planned = _requested(request, client.tenant.removeprefix(UNLIMITED))
+
+    async def plan() -> wire.ModifyRequest | None:
+        nonlocal planned
+        task, planned = access.task, replace(wanted, due=wanted.next_ms(access.now_ms))
+        if task is None:
+            insert = wire.Insert(queue=access.queue, key=access.key, if_key_exists="fail")
+            insert.value, insert.at = Raw(json.encode(planned)), planned.due or 0
+            insert.group, insert.priority = request.group, request.priority
+            return None if planned.due is None else wire.ModifyRequest(inserts=[insert])
+        with suppress(*UNREADABLE):  # then it starts again
+            planned = wanted.replacing(access.found()[1], access.now_ms)
+        if (
+            planned.paused
+        ):  # an operator's pause outlasts the end of a schedule in code, which a deploy can extend
+            planned = replace(
+                planned, due=None, paused=bool(planned.due) or request.key == api.IN_CODE
+            )
+        if (task.value, task.priority) == (Raw(json.encode(planned)), request.priority):
+            return None
+        return runs.storing(wire.ModifyRequest(), replace(task, priority=request.priority), planned)
+
+    await access.write(plan)
+    return access.index, api.ScheduleReply(due=planned.due, paused=planned.paused)
+
+
+def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
+    """Return the request's schedule, without a next run. The two types use the same names for their fields."""
+    size = sum(len(it) for it in (request.arguments, request.meta) if it is not UNSET)
+    if size > MAX_ARGUMENT_BYTES:
+        what = f"the arguments have {size} bytes"
+        raise over_limit(
+            "too_large", what, "max_schedule_argument_bytes", MAX_ARGUMENT_BYTES, "arguments"
+        )
+    fields = {name: getattr(request, name, UNSET) for name in StoredSchedule.__struct_fields__}
+    for name in ("arguments", "meta"):
+        try:
+            json.decode(fields[name] or b"{}", type=dict)
+        except UNREADABLE as error:
+            raise Refusal("invalid", f"{name}: {error}", field=name) from None
+        fields[name] = Raw(
+            json.format(fields[name] or b"{}", indent=-1)
+        )  # so that spaces are no change
+    return StoredSchedule(
+        **{name: it for name, it in fields.items() if it is not UNSET}, set_by=set_by
+    )
+
+
+async def pause_or_resume(
+    call: Call, client: ServiceApi, request: api.PauseScheduleRequest | api.ResumeScheduleRequest
+) -> tuple[int, api.ScheduleReply]:
+    """Pause or resume a schedule. Raises ``Refusal``."""
+    access = _Access(call, client, request)
+    reply = api.ScheduleReply(due=None, paused=isinstance(request, api.PauseScheduleRequest))
+    await access.require(CHANGE, enqueues=not reply.paused)
+    await client.wait_for_slot()
+
+    async def plan() -> wire.ModifyRequest | None:
+        task, schedule = access.found()
+        if schedule.paused == reply.paused:  # a new time would drop a run that is overdue
+            reply.due = schedule.due
+            return None
+        reply.due = None if reply.paused else schedule.next_ms(access.now_ms)
+        changed = replace(schedule, paused=reply.paused, due=reply.due, undeclared_since=None)
+        return runs.storing(wire.ModifyRequest(), task, changed)
+
+    await access.write(plan)
+    return access.index, reply
+
+
+async def trigger_schedule(
+    call: Call, client: ServiceApi, request: api.TriggerScheduleRequest
+) -> tuple[int, NewJobReply]:
+    """Enqueue a run now. Raises ``Refusal``."""
+    access = _Access(call, client, request)
+    await access.require(READ, enqueues=True)
+    refusal = access.missing()
+
+    async def plan() -> wire.ModifyRequest:
+        nonlocal refusal
+        try:
+            task, schedule = access.found()
+            open_runs = [] if schedule.overlap else await access.open_runs(schedule)
+            return runs.trigger(task, schedule, open_runs, client.new_id())
+        except Refusal as error:
+            if request.dry_run or not request.idempotency_key or error.problem().retryable:
+                raise
+            refusal = error
+            return access.probe()
+
+    modified = await access.write(plan)
+    if modified is None and not request.dry_run:
+        raise refusal
+    id_ = "" if modified is None else modified.inserted[0].id
+    return access.index, NewJobReply(id=id_, queue=request.queue)
+
+
+async def delete_schedule(
+    call: Call, client: ServiceApi, request: api.DeleteScheduleRequest
+) -> tuple[int, api.DeleteScheduleReply]:
+    """Delete a schedule, even one that this node cannot read. Raises ``Refusal``."""
+    access = _Access(call, client, request)
+    await access.require(DELETE)
+
+    async def plan() -> wire.ModifyRequest | None:
+        if (task := access.task) is None:
+            return access.probe() if request.idempotency_key else None
+        return wire.ModifyRequest(deletes=[wire.Delete(id=task.id, version=task.version)])
+
+    modified = await access.write(plan)
+    deleted = (access.task if request.dry_run else modified) is not None
+    return access.index, api.DeleteScheduleReply(deleted=deleted)
+
+
+async def get_schedule(
+    call: Call, client: ServiceApi, request: api.GetScheduleRequest
+) -> tuple[int, api.ScheduleInfo]:
+    """Return a schedule with its next times and open runs. Raises ``Refusal``."""
+    access = _Access(call, client, request)
+    await access.require(READ)
+    await access.read()
+    if access.task is None:
+        raise access.missing()
+    if not (infos := _infos_of([access.task])):
+        raise Refusal("invalid", "this node cannot read the schedule: set it again, or delete it")
+    (info,), (_, schedule), time_ms = infos, access.found(), infos[0].due
+    await client.wait_for_slot()
+    with suppress(*UNREADABLE):  # then the schedule has an error when it is due
+        while time_ms is not None and len(info.next_times) < NEXT_TIMES:
+            info.next_times.append(time_ms)
+            time_ms = schedule.next_ms(max(time_ms, access.now_ms))
+    if await client.allows(READ, request.queue):
+        info.runs = await access.open_runs(schedule)
+    return access.index, info
+
+
+async def list_schedules(
+    call: Call, client: ServiceApi, request: api.SchedulesRequest
+) -> tuple[int, api.SchedulesReply]:
+    """Return a page of schedules. A cursor is ``POSITION:QUEUE``. Raises ``Refusal``."""
+    path, (position, _, first) = paths.name_of(request.path), request.cursor.partition(":")
+    index, queues = await queues_under(call, client, request.path)
+    beside = schedules_queue(path)  # has the schedules of ``path`` itself, if that is a function
+    queues += (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
+    names = sorted({it.name for it in queues if it.role == "schedules" and it.name >= first})
+    position = position if names[:1] == [first] else FIRST_PAGE
+    tasks: list[wire.Task] = []
+    size_bytes = 0
+    for _ in range(MAX_PAGES):
+        if not names or len(tasks) >= request.limit or size_bytes >= _ENOUGH_BYTES:
+            break
+        listing = wire.TasksRequest(queue=names[0], group=request.group, cursor=position)
+        listing.limit = min(request.limit - len(tasks), 100)
+        # The search spares reading the other schedules. It also finds some that do not match.
+        if request.key is not UNSET or (path and names[0] == beside):
+            part = {"queue": path} if request.key is UNSET else {"key": request.key}
+            listing.text = json.encode(part).decode()[1:-1][:256]
+        index, page = await call(client, "tasks", listing)
+        tasks += page.tasks
+        size_bytes += sum(len(it.value or b"") for it in page.tasks)
+        position, names = (page.next, names) if page.next else (FIRST_PAGE, names[1:])
+    infos = await compute(client, size_bytes, lambda: _infos_of(tasks))
+    infos = [
+        it
+        for it in infos
+        if request.key in (UNSET, it.key) and (not path or is_under(it.queue, path))
+    ]
+    return index, api.SchedulesReply(
+        schedules=infos, next=f"{position}:{names[0]}" if names else UNSET
+    )
+
+
+def _infos_of(tasks: list[wire.Task]) -> list[api.ScheduleInfo]:
+    """Return the schedules that this node can read. The others are reported as problems when they are due."""
+    infos = []
+    for task in tasks:
+        with suppress(*UNREADABLE):
+            fields = asdict(decode_schedule(task.value or b""))
+            del fields["is_corrected"]
+            fields |= {name: json.decode(fields[name], type=dict) for name in ("arguments", "meta")}
+            fields |= {"group": task.group or "", "priority": task.priority, "error": task.err}
+            infos.append(api.ScheduleInfo(**fields, created=task.created))
+    return infos

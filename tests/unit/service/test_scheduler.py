@@ -1,0 +1,215 @@
+"""The node's scheduler on a manual clock: limits, errors, and what clients may do to its tasks."""
+
+import pytest
+import pytest_asyncio
+from msgspec import json
+from tests.support.in_process.services import ask, token
+
+from raftq.testing import ManualClock
+from raftq_cluster.auth.tokens import Cap
+from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.core import operations as op
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules.scheduler import CLAIMANT, LEASE_MS
+from raftq_cluster.service.service import Service
+
+pytestmark = pytest.mark.asyncio
+HOUR_MS = 3_600_000
+REPORT, SCHEDULES = "/shop/report", "/shop/raftq-schedules"
+NAME = {"queue": REPORT, "key": "0"}
+SCHEDULER = op.RequestHeader(is_scheduler=True)
+
+
+class Node:
+    def __init__(self) -> None:
+        self.clock = ManualClock(100 * HOUR_MS)
+        self.service = Service(MemoryBackend(self.clock.time_ms))
+        self.service.register_callbacks()
+
+    async def set(self, count=1, client=None, **fields):
+        for key in map(str, range(count)):
+            fields = {"queue": REPORT, "schedule": "1h"} | fields | {"key": key}
+            await ask(client or self.service, "set_schedule", **fields)
+
+    async def after(self, ms):
+        """Let time pass, and return the runs."""
+        self.clock.jump(ms)
+        await self.service.scheduler.sweep()
+        return (await ask(self.service, "tasks", queue=REPORT, limit=1_000)).tasks
+
+    async def task(self):
+        (task,) = (await ask(self.service, "tasks", queue=SCHEDULES)).tasks
+        return task
+
+    async def hold(self):
+        """Claim the due schedule, as a scheduler does that is about to enqueue its run."""
+        self.clock.jump(HOUR_MS)
+        claim = op.Claim(op.CLAIM, SCHEDULER, CLAIMANT, (SCHEDULES,), LEASE_MS, 1, False)
+        await self.service.run([claim])
+        assert (await self.task()).claimant == CLAIMANT
+
+    async def problems(self):
+        return [(it.kind, it.why) for it in (await ask(self.service, "problems")).problems]
+
+
+@pytest_asyncio.fixture
+async def node():
+    node = Node()
+    yield node
+    await node.service.stop()
+
+
+async def test_sweep_leaves_one_waiting_run_for_each_schedule_after_weeks_without_workers(node):
+    await node.set(150, expires_ms=30 * HOUR_MS, schedule="1d")
+    for _ in range(21):
+        runs = await node.after(24 * HOUR_MS)
+    assert sorted(int(run.schedule) for run in runs) == list(range(150))
+    assert {run.scheduled_at for run in runs} == {120 * HOUR_MS}
+
+
+async def test_sweep_writes_nothing_while_no_schedule_is_due(node):
+    await node.set(2)
+    await ask(node.service, "pause_schedule", **NAME)
+    index = node.service.status().index
+    for _ in range(59):
+        await node.after(60_000)
+    assert node.service.status().index == index
+    assert [run.schedule for run in await node.after(60_000)] == ["1"]
+
+
+async def test_sweep_gives_a_run_the_deadline_of_the_last_missed_time(node):
+    await node.set(expires_ms=2 * HOUR_MS)
+    (run,) = await node.after(18 * HOUR_MS + 35 * 60_000)
+    assert run.expires_ms == 85 * 60_000
+
+
+async def test_sweep_ignores_the_limits_of_the_app_except_its_pause(node):
+    await node.set(5)
+    await ask(node.service, "configure", pattern="/shop/*", rate="1/h", max_running=1, paused=True)
+    assert await node.after(HOUR_MS) == []
+    await ask(node.service, "configure", pattern="/shop/*", rate="1/h", max_running=1)
+    assert len(await node.after(0)) == 5
+
+
+async def test_sweep_reports_a_run_that_meets_a_full_queue_and_retries_it(node):
+    await node.set(2)
+    await ask(node.service, "configure", pattern=REPORT, max_tasks=1)
+    (first,) = await node.after(HOUR_MS)
+    await node.after(HOUR_MS // 2)
+    ((kind, why),) = [it for it in await node.problems() if it[0] != "queue_backlog"]
+    assert (kind, "max_tasks" in why, REPORT in why) == ("schedule_overdue", True, True)
+    await ask(node.service, "modify", deletes=[{"id": first.id, "version": 0}])
+    (second,) = await node.after(30_000)
+    assert (second.scheduled_at, await node.problems()) == (first.scheduled_at, [])
+
+
+async def test_sweep_waits_while_the_store_is_full(node, monkeypatch):
+    await node.set()
+    with monkeypatch.context() as patch:
+        patch.setattr(node.service, "_lacks", lambda _load: "memory")
+        assert await node.after(HOUR_MS) == []
+        await node.problems()  # advances the log time
+        node.clock.jump(60_000)
+        overdue = ("schedule_overdue", "Their runs are not enqueued: the store is full.")
+        assert overdue in await node.problems()
+        assert (await ask(node.service, "queues", sort="tasks")).total.demand == 0
+    assert len(await node.after(0)) == 1
+
+
+async def test_sweep_counts_runs_as_new_work_in_the_quota(node):
+    node.service.enable_quotas({"shop": Cap(max_tasks=11)})
+    await node.set(10)
+    assert len(await node.after(HOUR_MS)) == 1
+
+
+@pytest.mark.parametrize(
+    "unknown",
+    [{"catch_up": 5}, {"timezone": "Moon/Base", "schedule": "@hourly"}, {"queue": "/bank/pay"}],
+)
+async def test_sweep_leaves_a_schedule_that_it_cannot_run_unchanged(node, unknown):
+    await node.set()
+    task = await node.task()
+    value = json.encode(json.decode(task.value) | unknown)
+    change = op.Change(task.id, task.version, value=value)
+    await node.service.run([op.Modify(op.MODIFY, SCHEDULER, "newer", changes=[change])])
+    for _ in range(12):
+        await node.after(HOUR_MS)
+    assert bytes((await node.task()).value) == value
+    assert [it.name for it in (await ask(node.service, "queues")).queues] == [SCHEDULES]
+    assert [kind for kind, _ in await node.problems()] == ["schedule_overdue"]
+    await ask(node.service, "schedules")
+    assert (await ask(node.service, "delete_schedule", **NAME)).deleted
+
+
+async def test_sweep_takes_over_the_batch_of_a_dead_node(node):
+    await node.set()
+    await node.hold()
+    assert await node.after(LEASE_MS - 1) == []
+    assert len(await node.after(1)) == 1
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields", "values"),
+    [
+        ("pause_schedule", {}, []),
+        ("delete_schedule", {}, []),
+        ("resume_schedule", {}, [b"{}"]),
+        ("set_schedule", {"schedule": "@yearly", "arguments": {"a": 1}}, [b'{"a":1}']),
+    ],
+)
+async def test_verbs_win_against_the_scheduler(node, verb, fields, values):
+    await node.set()
+    await node.hold()
+    await ask(node.service, verb, **NAME, **fields)
+    assert [bytes(run.value) for run in await node.after(LEASE_MS)] == values
+
+
+async def test_raw_verbs_can_only_read_and_delete_schedules(node):
+    await node.set()
+    await ask(node.service, "modify", inserts=[{"queue": "/shop/plain", "id": "p"}])
+    own, plain = {"id": (await node.task()).id, "version": 0}, {"id": "p", "version": 0}
+    attempts = [
+        ("modify", {"inserts": [{"queue": SCHEDULES}]}),
+        ("modify", {"inserts": [{"queue": f"{SCHEDULES}/err", "err": "timeout"}]}),
+        ("modify", {"changes": [own | {"value": 1}]}),
+        ("modify", {"changes": [own | {"queue": "/shop/plain"}]}),
+        ("modify", {"changes": [plain | {"queue": SCHEDULES}]}),
+        ("modify", {"appends": [{"id": own["id"], "claims": 0, "position": 0, "value": 1}]}),
+        ("claim", {"queues": [SCHEDULES]}),
+        ("move_tasks", {"queue": "/shop/plain", "to": SCHEDULES}),
+    ]
+    for client in (node.service, token(node.service, "team", "all:/shop/*")):
+        for verb, fields in attempts:
+            with pytest.raises(Refusal, match="reserved for schedules"):
+                await ask(client, verb, **fields)
+    await ask(node.service, "modify", deletes=[own])
+    assert await node.after(HOUR_MS) == []
+
+
+async def test_renew_cannot_extend_the_lease_of_the_scheduler(node):
+    await node.set()
+    await node.hold()
+    target = {"id": (await node.task()).id, "version": 1}
+    assert (await ask(node.service, "renew", claimant=CLAIMANT, tasks=[target])).renewed == []
+
+
+async def test_sweep_ignores_a_plain_queue_named_schedules(node):
+    await ask(node.service, "modify", inserts=[{"queue": "/shop/schedules", "value": NAME}])
+    await node.after(HOUR_MS)
+    assert len((await ask(node.service, "claim", queues=["/shop/schedules"])).tasks) == 1
+
+
+async def test_sweep_is_not_held_back_by_a_task_that_looks_like_a_run(node):
+    await node.set(overlap=False)
+    await node.set(queue="/evil/report")
+    forged = (await ask(node.service, "trigger_schedule", queue="/evil/report", key="0")).id
+    move = {"id": forged, "version": 0, "queue": REPORT, "delay_ms": 99 * HOUR_MS}
+    await ask(node.service, "modify", changes=[move])
+    assert len(await node.after(HOUR_MS)) == 2
+
+
+async def test_set_schedule_needs_change_on_the_function_records_for_the_schedule_in_code(node):
+    web = token(node.service, "web", "insert,read:/shop/*", f"change,delete:{SCHEDULES}")
+    await node.set(client=web)
+    with pytest.raises(Refusal, match="change on queue /shop/raftq-functions"):
+        await ask(web, "set_schedule", queue=REPORT, key="", schedule="1h")
