@@ -125,6 +125,14 @@ groups:
           summary: "{{ $value }} workflows or jobs of {{ $labels.queue }} cannot continue"
           description: They do not match the deployed code, or wait for a child that cannot run or for a dropped signal. `raftq check` says what to do.
 
+      - alert: RaftqSchedulesOverdue
+        expr: max by (cluster, queue) (raftq_problems{kind="schedule_overdue"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} schedules in {{ $labels.queue }} are overdue"
+          description: Their runs cannot be enqueued, for example because a queue is full. `raftq check` says why.
+
       - alert: RaftqQueueBacklog
         expr: max by (cluster, queue) (raftq_problems{kind="queue_backlog"}) > 0
         for: 2m
