@@ -23,7 +23,8 @@ PAGES: dict[str, str | re.Pattern[str]] = {
     "workflows.html": "No workflows in progress",
     "failed.html": "dead-lettered, ",
     "history.html": "Job history",
-    "schedules.html": "report runs next",
+    "schedules.html": "Schedules",
+    "schedule.html?queue=/shop/report": "report",
     "workers.html": "1 worker, 1 task running",
     "cluster.html": "Standalone node",
     "events.html?queue=/shop/mail": "Live events",
@@ -62,7 +63,7 @@ def test_task_page_explains_and_requeues_failed_task(shop: Shop) -> None:
     assert shop.errors_but_not_found() == []
 
 
-def test_schedules_page_lists_failed_schedule_first(shop: Shop) -> None:
+def test_schedules_page_links_to_failed_last_run(shop: Shop) -> None:
     set_schedule(shop.client, "/shop/settle", overlap=False)
     shop.client.trigger_schedule("/shop/settle")
     (failed,) = shop.client.claim("/shop/settle")
@@ -70,7 +71,7 @@ def test_schedules_page_lists_failed_schedule_first(shop: Shop) -> None:
         changes=[failed.change(queue="/shop/settle/err", delay=0, err="KeyError: 1")]
     )
     page = shop.open("schedules.html")
-    expect(page.locator("h1")).to_have_text("settle failed on the last run")
+    expect(page.locator(".summary")).to_have_text("2 schedules, 1 failing.")
     expect(page.get_by_role("link", name="failed", exact=True)).to_have_attribute(
         "href", f"task.html?id={failed.id}"
     )

@@ -19,9 +19,11 @@ def test_history_page_finds_customer_and_runs_record_again(shop: Shop) -> None:
         client.delete(*client.claim("/past/order"))
 
     page = shop.open("schedules.html")
-    expect(page.get_by_role("row", name="order")).to_contain_text("took")
     # The other job is not a run of the schedule.
-    page.get_by_role("link", name="Last runs of order: finished", exact=True).click()
+    expect(page.get_by_role("img", name="Last runs: finished", exact=True)).to_be_visible()
+    page.get_by_role("row", name="order").get_by_role("link", name="finished").click()
+    expect(page.locator(".details").get_by_role("link", name="in code")).to_be_visible()
+    page.locator(".breadcrumb").get_by_role("link", name="/past/order").click()
     expect(page.locator(".history-charts")).to_contain_text("finished 2")
     expect(page.locator(".history-charts")).to_contain_text("retried 2")
     assert Axe().run(page).response["violations"] == []

@@ -1,4 +1,4 @@
-// The node's verbs `cancel`, `requeue`, `rerun` and `trigger_schedule`, which have all the rules. The first two return a result for each id.
+// The node's verbs `cancel`, `requeue` and `rerun`, which have all the rules. The first two return a result for each id.
 import { change, claimant } from './api.js'
 
 const act = (path) => async (ids, options = {}) =>
@@ -6,7 +6,6 @@ const act = (path) => async (ids, options = {}) =>
 
 export const cancel = act('/v1/cancel')
 export const requeue = act('/v1/requeue')
-export const triggerSchedule = (queue, key) => change('POST', '/v1/schedules/trigger', { queue, key, claimant: claimant.name })
 export const rerun = (id) => change('POST', '/v1/rerun', { id, claimant: claimant.name })
 
 export const isChanged = ({ outcome }) => ['cancelled', 'cancel_requested', 'deleted', 'requeued'].includes(outcome)

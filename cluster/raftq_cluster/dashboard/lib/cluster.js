@@ -2,7 +2,7 @@
 import { claimant, get, node, read } from './api.js'
 import { yieldToBrowser } from './poll.js'
 import { invalidate } from './updates.js'
-import { baseQueue, emptyRow, isSchedules, matches, rowOf, settingOf } from './model.js'
+import { baseQueue, emptyRow, matches, rowOf, settingOf } from './model.js'
 
 const CACHE_MS = 1000
 const MAX_QUEUES = 10_000
@@ -39,7 +39,7 @@ export const members = cached(async () => {
 async function withServed(list) {
   const known = new Set(list.map(({ name }) => name))
   const served = (await workers()).flatMap(({ queues: names, ended_at: end }) => (end ? [] : names.map(baseQueue)))
-  const empty = new Set(served.filter((name) => !known.has(name) && !isSchedules(name)))
+  const empty = new Set(served.filter((name) => !known.has(name)))
   return [...list, ...[...empty].map(emptyRow)]
 }
 

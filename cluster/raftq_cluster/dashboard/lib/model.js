@@ -7,6 +7,8 @@ const SCHEDULES = '/raftq-schedules'
 export const deadLetterQueue = (name) => name + DEAD_LETTER
 export const resultQueue = (name) => name + RESULTS
 export const isSchedules = (name) => name.endsWith(SCHEDULES)
+export const appOf = (name) => name.slice(0, name.lastIndexOf('/'))
+export const schedulesQueue = (name) => appOf(name) + SCHEDULES
 
 // The suffix after the base queue's name. A queue named just /err is its own base queue.
 const suffixOf = (name) => [RESULTS, DEAD_LETTER].find((suffix) => name.endsWith(suffix) && name !== suffix) ?? ''
@@ -24,27 +26,6 @@ export function rowOf({ queue, ...counts }) {
   const { max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order, kind, plans } = queue
   const { claimable, claimable_since: since, snoozed_until: snoozedUntil } = queue
   return { ...counts, maxRunning, rate, nextAt, oldest, claimable, since, paused, order, kind, plans, snoozedUntil } // undefined: no limit
-}
-
-const MAX_RULE = 60 // characters displayed
-
-// Whether the node would accept the text as a name.
-const isName = (text, maxBytes) =>
-  typeof text === 'string' && /^[^\p{C}\p{Z}]+$/u.test(text) && new TextEncoder().encode(text).length <= maxBytes
-
-// Parses a task of /APP/raftq-schedules; null if it is malformed. The value is untrusted.
-export function parseSchedule({ value }) {
-  const { queue, key, schedule: rule, timezone, last_job: lastJob, paused, unused_since: unused } = value ?? {}
-  if (!isName(queue, 256) || typeof rule !== 'string' || !rule) return null
-  const name = queue.split('/').at(-1) || queue
-  return {
-    queue,
-    name: typeof key === 'string' && key ? `${name} (${key.slice(0, MAX_RULE)})` : name,
-    rule: rule.slice(0, MAX_RULE),
-    timezone: typeof timezone === 'string' ? timezone.slice(0, MAX_RULE) : '',
-    lastJob: isName(lastJob, 64) ? lastJob : null,
-    isPaused: !!(paused || unused),
-  }
 }
 
 // The most specific pattern that sets a field wins: the exact name, then the longest. -> { value, from }, or undefined

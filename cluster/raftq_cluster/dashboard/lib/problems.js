@@ -3,8 +3,8 @@ import { html } from './html.js'
 import { formatDuration, formatTime, tasks, waiting } from './format.js'
 import { icon } from './icons.js'
 import { now } from './cluster.js'
-import { deadLetterQueue } from './model.js'
-import { errorPage, queuePage } from './routes.js'
+import { appOf, deadLetterQueue } from './model.js'
+import { errorPage, queuePage, schedulesPage } from './routes.js'
 
 const ICONS = {
   no_leader: 'failed', cannot_commit: 'failed', tasks_failed: 'failed', tasks_retrying: 'failed',
@@ -13,6 +13,7 @@ const ICONS = {
 const target = ({ kind, queue: name, error }) => {
   if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
   if (kind === 'workers_stalled') return [queuePage(name, 'running'), 'View tasks']
+  if (kind === 'schedule_overdue') return [schedulesPage({ path: appOf(name) }), 'View schedules']
   if (kind === 'no_worker') return ['workers.html', 'View workers']
   if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
   if (kind === 'workflows_blocked') return [queuePage(name, 'suspended'), 'View tasks']
@@ -20,7 +21,7 @@ const target = ({ kind, queue: name, error }) => {
 }
 
 function extent({ kind, tasks: n, since }) {
-  if (!n) return since && `, for ${formatDuration(now() - since)}`
+  if (!n || kind === 'schedule_overdue') return !!since && `, for ${formatDuration(now() - since)}`
   if (['queue_backlog', 'queue_paused'].includes(kind)) return `: ${waiting(n)}, latency ${formatDuration(now() - since)}`
   return `: ${['no_worker', 'workers_stalled'].includes(kind) ? waiting(n) : tasks(n)} since ${formatTime(since, now(), false)}`
 }

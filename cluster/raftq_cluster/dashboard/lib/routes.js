@@ -11,7 +11,7 @@ export const PAGES = [
 ].map(([name, title, key, page = `${name}.html`]) => ({ name, title, key, page }))
 
 // The other pages, and their parent menu items.
-const PARENTS = { queue: 'queues', task: 'queues', events: 'queues', error: 'failed', record: 'history', token: '' }
+const PARENTS = { queue: 'queues', task: 'queues', events: 'queues', error: 'failed', record: 'history', schedule: 'schedules', token: '' }
 
 // The page for a URL; undefined for the sign-in page, which has no sidebar.
 export function pageOf({ pathname }) {
@@ -32,6 +32,7 @@ const filtered = (page) => (filters) => {
 export const failedPage = filtered('failed.html')
 export const historyPage = filtered('history.html')
 export const schedulesPage = filtered('schedules.html')
+export const schedulePage = ({ queue, key }) => filtered('schedule.html')({ queue, key })
 export const workflowsPage = filtered('workflows.html')
 // Several records can have one id. Without a cursor, the page shows the newest.
 export const recordPage = ({ id, cursor }) => `record.html?id=${encodeURIComponent(id)}${cursor ? `&at=${cursor}` : ''}`

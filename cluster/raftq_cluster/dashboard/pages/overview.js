@@ -5,14 +5,15 @@ import { queue, state } from '../lib/icons.js'
 import { button, empty, pageHeader, section, table } from '../lib/components.js'
 import { sparkline } from '../lib/sparklines.js'
 import '../lib/chart.js'
-import { get, read, SHORT_VALUES } from '../lib/api.js'
+import { get, node } from '../lib/api.js'
 import { series as seriesOf } from '../lib/series.js'
 import {
   cached, canReadAll, completeRows, faultTolerance, members, now, queueList, queues, readable,
 } from '../lib/cluster.js'
 import { problemList } from '../lib/problems.js'
-import { isSchedules, parseSchedule } from '../lib/model.js'
-import { queuePage, workflowsPage } from '../lib/routes.js'
+import { isSchedules } from '../lib/model.js'
+import { nameOf, nextRun, withHolds } from '../lib/schedules.js'
+import { queuePage, schedulePage, workflowsPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
 const PROBLEMS_SHOWN = 4
@@ -32,11 +33,8 @@ const queueRow = (trends) => (each, n) => html`
     <td class="n ${!each.failed && 'none'}">${count(each.failed)}</td>
   </tr>`
 
-const scheduleRow = (task) => html`
-  <tr>
-    <td class="name"><a class="row-link" href="schedules.html">${parseSchedule(task)?.name ?? 'invalid schedule'}</a></td>
-    <td class="n">${task.at > now() ? `in ${formatDuration(task.at - now())}` : 'due now'}</td>
-  </tr>`
+const scheduleRow = (each) => html`
+  <tr><td class="fill clip"><a class="row-link" href="${schedulePage(each)}">${nameOf(each)}</a></td><td class="n">${nextRun(each)}</td></tr>`
 
 const COLUMNS = [['Queue'], ['Waiting', 'n'], ['Latency', 'n wide'], ['Throughput (1 h)', 'wide'], ['Dead-lettered', 'n']]
 
@@ -48,10 +46,10 @@ function headline(problems, failed, isCritical) {
   return problems === 1 ? '1 problem needs attention' : `${problems < MANY ? problems : 'Many'} problems need attention`
 }
 
-async function nextRuns(list) {
-  const scheduleQueues = list.filter(({ name }) => isSchedules(name)).slice(0, SOONEST)
-  const found = await Promise.all(scheduleQueues.map(({ name }) => read('/v1/tasks', { queue: name, ...SHORT_VALUES })))
-  return found.flatMap((response) => response.tasks).sort((a, b) => !parseSchedule(a) - !parseSchedule(b) || a.at - b.at)
+// The node does not list schedules by time, so the next runs are known only if all fit on one page.
+async function nextRuns() {
+  const { schedules, next } = await get('/v1/schedules').catch(() => ({ schedules: [] }))
+  return next ? [] : withHolds(schedules.filter(({ paused }) => !paused).sort((a, b) => a.due - b.due))
 }
 
 class Overview extends Page {
@@ -70,7 +68,7 @@ class Overview extends Page {
     this.list = list
     const trends = await this.trends()
     const rows = await completeRows(this.busiest.map((each) => list.find(({ name }) => name === each.name) ?? each))
-    const next = queueList.isTruncated ? [] : await nextRuns(list) // requires the complete queue list
+    const next = node.hasLeader && list.some(({ name }) => isSchedules(name)) ? await nextRuns() : []
     return { cluster, total: queueList.total, problems, series, rows, trends, next }
   }
 

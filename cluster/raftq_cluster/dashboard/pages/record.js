@@ -12,6 +12,7 @@ import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../li
 import { historyPage, recordPage, taskPage } from '../lib/routes.js'
 import { repeatedStepsMessage, time } from '../lib/steps.js'
 import { signalsOf, timelineSection, workflowBreadcrumb, workflowFacts } from '../lib/workflows.js'
+import { scheduleLink } from '../lib/schedules.js'
 import { logsSection } from '../lib/logs.js'
 import { Page } from '../lib/page.js'
 import '../lib/traceback.js'
@@ -60,6 +61,7 @@ const attemptsSection = (record, attempts) => attempts.length > 0 && section('At
     </tr>`)))
 
 const relatedFacts = (record, others) => ({
+  Schedule: scheduleLink(record.queue, record),
   'Results of': record.parents?.map((id) => html`<p><a class="id" href="${recordPage({ id })}">${id}</a></p>`),
   'Kept until': formatTime(record.expires, now(), false),
   'Same id': others.length > 0 && others.map((other) => html`

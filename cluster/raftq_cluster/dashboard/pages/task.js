@@ -17,7 +17,8 @@ import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
-import { baseQueue, hasEnded } from '../lib/model.js'
+import { baseQueue, hasEnded, isSchedules } from '../lib/model.js'
+import { scheduleLink } from '../lib/schedules.js'
 import { errorPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { recordsOrNone } from '../lib/history.js'
 import { sendSignal } from '../lib/signals.js'
@@ -269,6 +270,7 @@ class Task extends Page {
         ${workflowFacts(workflow, {
           'Next attempt': state === 'retrying' && formatTime(workflow.waits?.failing?.at ?? task.at, now()),
           Progress: progressOf(workflow),
+          Schedule: scheduleLink(base, task),
         })}
         ${task.err && !isStuck && state !== 'retrying' && errorSection(task, data.similar, this.isRaw)}
       </div>
@@ -313,6 +315,7 @@ class Task extends Page {
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
     const stop = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
     const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
+    if (isSchedules(queue)) return [html`<a class="button" href="schedules.html">Schedules</a>`, gone] // nodes refuse other changes
     if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
     return {
       failed: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
@@ -417,6 +420,7 @@ const taskDetails = (task, base) => html`
     Queue: html`<a href="${queuePage(base)}">${base}</a>`,
     Key: task.key && `${task.key}${task.replaced ? ' (a later task has it now)' : ''}`,
     Parent: task.parent && html`<a class="id" href="${taskPage(task.parent)}">${task.parent}</a>`,
+    Schedule: scheduleLink(base, task),
     Group: task.group,
     Inserted: formatTime(task.created, now()),
     Modified: formatTime(task.modified, now()),

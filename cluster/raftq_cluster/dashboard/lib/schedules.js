@@ -1,0 +1,49 @@
+// What the pages show of a schedule, and its actions. The function `queue` and a `key` address it; the key of the one in code is ''.
+import { html } from './html.js'
+import { formatDuration, formatTime, line } from './format.js'
+import { state } from './icons.js'
+import { button } from './components.js'
+import { runAction } from './progress.js'
+import { change, claimant, read } from './api.js'
+import { now } from './cluster.js'
+import { functionOf } from './history.js'
+import { appOf, schedulesQueue, settingOf } from './model.js'
+import { schedulePage } from './routes.js'
+
+const LATE_MS = 10_000
+
+export const nameOf = (schedule) => `${functionOf(schedule)}${schedule.key && ` (${schedule.key})`}`
+export const isCron = ({ schedule }) => /[ @]/.test(schedule)
+export const timesOf = (each) => (isCron(each) ? html`<code>${each.schedule}</code>` : `every ${each.schedule}`)
+export const isOverdue = ({ paused, isHeld, due }) => !paused && !isHeld && now() - due > LATE_MS
+
+// Adds `isHeld`: whether a pause of the app's queue of schedules holds the schedule back.
+export async function withHolds(schedules) {
+  const { settings } = await read('/v1/settings')
+  return schedules.map((each) => ({ ...each, isHeld: !!settingOf(schedulesQueue(each.queue), 'paused', settings)?.value }))
+}
+
+export function nextRun(each) {
+  if (each.paused || each.isHeld) return state('paused', each.paused ? 'paused' : 'app paused')
+  if (isOverdue(each)) return state('warning', 'overdue')
+  return each.due > now() ? `in ${formatDuration(each.due - now())}` : 'due now'
+}
+
+// For a task or a record of the function `queue` that is a run.
+export const scheduleLink = (queue, { schedule: key, scheduled_at: at }) => !!at && html`
+  <a href="${schedulePage({ queue, key })}">${key || 'in code'}</a>, for ${formatTime(at, now())}`
+
+// A button for the page's method `act`, which gets [verb, queue, key] as JSON.
+export function actionButton(verb, { queue, key }, kind) {
+  const all = schedulesQueue(queue)
+  const needs = { trigger: `insert:${queue}`, pause: `change:${all}`, resume: `change:${all} insert:${queue}`, delete: `delete:${all}` }
+  const requires = needs[verb] + (key || verb === 'trigger' ? '' : ` change:${appOf(queue)}/raftq-functions`)
+  return button('act', verb[0].toUpperCase() + verb.slice(1), { kind, requires, value: JSON.stringify([verb, queue, key]) })
+}
+
+export const commandOf = (verb, queue, key) => line(`raftq schedules ${verb === 'delete' ? 'rm' : verb}`, [queue, key])
+
+export const act = (verb, queue, key) => runAction(
+  () => change('POST', `/v1/schedules/${verb}`, { queue, key, claimant: claimant.name }),
+  ({ id }) => `${nameOf({ queue, key })} ${id ? `enqueued as ${id}` : `${verb}d`}`,
+  commandOf(verb, queue, key))
