@@ -98,6 +98,8 @@ def _advice(error: "RaftqError") -> Advice:
         return Advice(OUTCOME_UNKNOWN, next_step)
     if error.code == "store_full" and error.limit_name in _BY_LIMIT:
         return Advice(ERROR, _BY_LIMIT[error.limit_name])
+    if error.code == "task_not_found" and " has no schedule " in error.detail:
+        return Advice(NOTHING, "list them: raftq schedules")
     return _ADVICE.get(error.code, Advice(ERROR))
 
 

@@ -117,6 +117,8 @@ def test_schedules_get_shows_next_times_and_runs(jobs):
     assert f"runs at 2023-11-19 00:00:00 UTC\nthe run {id_} is waiting" in told
     assert "schedule  k, due 2023-11-1" in invoke(Opened(jobs.queue), "get", id_, "-o", "table").out
     assert run(jobs.queue, "get", "/shop/report").code == 4
+    for command in ("get", "trigger", "pause"):
+        assert "next: list them: raftq schedules" in run(jobs.queue, command, "/shop/f", "x").err
 
 
 def test_schedules_rm_deletes_schedule(jobs):

@@ -179,8 +179,8 @@ def test_schedule_is_left_alone_by_deploys(jobs):
 
 def test_schedule_refuses_the_key_of_another_group(jobs):
     report.options(key="k", group="a").schedule("1h", "a")
-    for group in ("b", None):
-        with pytest.raises(raftq.InvalidRequest, match="has another group"):
+    for group, advice in (("b", "put the group into the key"), (None, "name it")):
+        with pytest.raises(raftq.InvalidRequest, match=f"has another group: {advice}"):
             report.options(key="k", group=group).schedule("1h", "b")
     with pytest.raises(raftq.InvalidRequest, match="has another group"):
         report.options(group="b").unschedule("k")

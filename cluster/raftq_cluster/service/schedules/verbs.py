@@ -137,7 +137,7 @@ class _Access:
         if self.task is not None and names_group and (self.task.group or "") != request.group:
             detail = (
                 f"the schedule {request.key!r} of {request.queue} has {'another' if self.task.group else 'no'} group:"
-                " put the group into the key, or delete that schedule first"
+                f" {'put the group into the key' if request.group else 'name it'}, or delete that schedule first"
             )
             raise Refusal("invalid", detail, field="group")
 
