@@ -40,6 +40,11 @@ GUARANTEES: Final = (
     Guarantee("Writes resume within 10 s of a failover", "single faults", ("unavailable",)),
     Guarantee("No call of an App fails under a single fault", "calls under faults", ("call failed", "call paused")),
     Guarantee("Work on a healthy worker runs once", "jobs and steps", ("repeated work",)),
+    Guarantee("A schedule runs each of its times at most once", "scheduled runs",
+              ("time run twice", "run without a time", "runs overlap")),
+    Guarantee("No schedule stops", "schedules that ran after faults", ("schedule stopped", "time missed")),
+    Guarantee("Runs follow the latest change of their schedule", "changes of schedules",
+              ("outdated arguments", "paused schedule ran", "deleted schedule ran", "schedule change lost", "run lost")),
     Guarantee("A backup can be restored (only with fault restore)", "restores", ("restore failed",)),
     # This one also takes the findings of any kind that is not listed, so that none is dropped.
     Guarantee("No node crashes or responds with an internal error", "node starts",

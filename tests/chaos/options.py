@@ -83,7 +83,7 @@ Start a cluster of real raftqd processes on this machine, inject faults while
 clients of every protocol use it, and check raftq's guarantees against the
 history of their requests. An application with default settings runs jobs,
 workflows and streams meanwhile, and must not notice a single network or crash
-fault.
+fault. Other programs set, replace, pause, trigger and delete schedules.
 
 A run consists of rounds of up to {ROUND_S:g} seconds. After each round, all faults are
 healed and the checks run. The report ends with one line for each guarantee,

@@ -27,6 +27,7 @@ from tests.chaos.load import Load
 from tests.chaos.networks.api import HTTP
 from tests.chaos.options import OUTAGE_S, Options
 from tests.chaos.rounds import Result
+from tests.chaos.schedules import changing_schedules
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import DONE
 from tests.support.postgres.cutting_proxy import CuttingProxy
@@ -325,7 +326,11 @@ class PostgresRun:
         await load.begin()
         application, log = Application(), self._folder / f"shop-{number}.log"
         addresses = ["{}:{}".format(*node.text) for node in deployment.nodes.values()]
-        async with application.running(log, load.prefix, addresses, result.broken):
+        calls = self._folder / f"schedules-{number}.txt"
+        async with (
+            changing_schedules(load, deployment.address, calls, result.counts) as note_healing,
+            application.running(log, load.prefix, addresses, result.broken),
+        ):
             end_s = time.monotonic() + self._options.minutes * 60 / self._options.rounds
             while time.monotonic() < end_s and not result.broken:
                 await asyncio.sleep(1 + chance.random())
@@ -333,6 +338,7 @@ class PostgresRun:
                     name, began_ns = schedule.pop(), time.monotonic_ns()
                     await self._inject(name, deployment, chance, result)
                     spans.append(Span(began_ns, time.monotonic_ns(), name))
+            note_healing()
         await load.finish()
         await load.check()
         result.counts.update(load.evidence())

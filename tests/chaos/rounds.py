@@ -21,6 +21,7 @@ from tests.chaos.faults.context import FaultContext, NoTargetError, ViolationErr
 from tests.chaos.faults.schedule import FAULTS, Planned, chance_of
 from tests.chaos.load import BROKEN_S, LARGE_PRODUCERS, Load
 from tests.chaos.options import FAULT_GROUPS
+from tests.chaos.schedules import changing_schedules
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import HARNESS_ERROR, Call
 from tests.workloads.kinds import LIMITED
@@ -145,8 +146,13 @@ class Round:
             self._folder / f"shop-{self.result.number}.log",
             self._urls or self._cluster.text_addresses(),
         )
-        async with self._application.running(log, self._load.prefix, addresses, self.result.broken):
+        calls = self._folder / f"schedules-{self.result.number}.txt"
+        async with (
+            changing_schedules(self._load, self._address, calls, counts) as note_healing,
+            self._application.running(log, self._load.prefix, addresses, self.result.broken),
+        ):
             await self._inject_and_heal(planned, round_s)
+            note_healing()
         if not self.result.broken:
             await self._after.work(self._load.prefix + "probe")
             counts["recoveries"] = int(bool(self.result.faults) and not self.result.broken)

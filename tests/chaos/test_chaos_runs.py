@@ -5,6 +5,7 @@
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -58,6 +59,7 @@ def test_chaos_run_finds_no_violation(
     assert ran.returncode == 0
     network = "TCP proxies" if why_no_namespaces else "network namespaces"
     assert f"{nodes} nodes with {network}, seed 4: 1 round" in ran.stdout
+    assert re.search(r"^ok +No schedule stops", ran.stdout, re.MULTILINE)
     assert not (tmp_path / "out").exists()  # a good run leaves nothing
     assert "<h2>Memory (MiB)</h2>" in (tmp_path / "report.html").read_text()
 

@@ -85,11 +85,12 @@ class V1Http(Web):
         self, node: str, verb: str, document: Mapping[str, Any], wait_s: float = 0.0
     ) -> Told:
         """See ``Speaker``."""
-        if verb == "tasks":
+        method, path = SPECS[verb].method, SPECS[verb].path
+        if method == "GET":
             words = urlencode(document, doseq=True)
-            told = await self.ask(node, "GET", f"/v1/tasks?{words}", None, wait_s)
+            told = await self.ask(node, method, f"{path}?{words}", None, wait_s)
         else:
-            told = await self.ask(node, SPECS[verb].method, SPECS[verb].path, document, wait_s)
+            told = await self.ask(node, method, path, document, wait_s)
         if isinstance(told, Told):
             return told
         status, index, answer = told

@@ -1,0 +1,51 @@
+"""Run the workload of ``workloads/schedules`` on real nodes during a round."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from itertools import cycle
+from pathlib import Path
+from typing import Final
+
+from tests.chaos.load import Load
+from tests.checkers.schedules import evidence
+from tests.workloads.http import V1Http
+from tests.workloads.schedules import ScheduleLoad
+from tests.workloads.speaking import Address, Speaker
+from tests.workloads.text import V1Text
+
+_PROTOCOLS: Final[tuple[Callable[[Address], Speaker], ...]] = (V1Http, V1Text)
+
+
+@asynccontextmanager
+async def changing_schedules(
+    load: Load, address: Address, log: Path, counts: Counter[str]
+) -> AsyncIterator[Callable[[], None]]:
+    """Change schedules during the block, which calls the yielded function when all faults are healed.
+
+    The schedules are then checked while the block goes on. ``load`` gets the violations, and ``counts`` the evidence.
+    After a finding, the calls and the runs are written to ``log``.
+    """
+    speakers = (kind(address) for kind in cycle(_PROTOCOLS))
+    schedules, is_healed = ScheduleLoad(load, speakers, load.prefix), asyncio.Event()
+
+    async def finish() -> None:
+        await is_healed.wait()
+        await schedules.finish()
+
+    schedules.begin()
+    finishing = asyncio.create_task(finish())
+    try:
+        yield is_healed.set
+        if not load.broken:
+            await finishing
+    finally:
+        finishing.cancel()
+        await asyncio.gather(finishing, schedules.close(), return_exceptions=True)
+    history = schedules.history
+    counts.update(evidence(history))
+    if load.broken:
+        log.write_text(
+            "".join(f"{it}\n" for it in (*history.calls, *history.runs, *history.stamps))
+        )

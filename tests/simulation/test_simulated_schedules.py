@@ -1,0 +1,77 @@
+"""Programs change schedules while a simulated cluster has faults: the workload and the checks of ``scripts/chaos``.
+
+These clients are not among those of ``scripts/simulate``, so that its seeds keep catching their mutants.
+"""
+
+from itertools import repeat
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftq_cluster.service.schedules import runs
+from tests.checkers.schedules import evidence
+from tests.simulation.gateway import Rendered
+from tests.simulation.options import Options
+from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, undisturbed
+from tests.support.samples import bounded
+from tests.workloads.schedules import RECOVERY_S, ScheduleLoad
+
+pytestmark = pytest.mark.slow
+SECONDS = 25.0  # too few for a backlog at the end
+
+
+class Scheduling(Simulation):
+    """A run whose only clients are those of schedules."""
+
+    def __init__(self, seed: int, **options: Any) -> None:
+        super().__init__(Options(seed, 3, SECONDS, clients=(), **options))
+        self.load = ScheduleLoad(self.gateway, repeat(Rendered(self.gateway)), str(seed))
+        self.world.after_s(CLIENTS_AFTER_S, lambda: self.gateway.process.deliver(self.load.begin))
+
+    def _quieten(self) -> None:
+        ended = []
+
+        async def finish() -> None:
+            await self.load.finish()
+            ended.append(True)
+
+        self.gateway.process.spawn(finish)
+        self._within(3 * RECOVERY_S, lambda: bool(ended), lambda: "the schedules are not checked")
+
+    def _check(self) -> None:
+        """The load has checked its own history."""
+
+
+@pytest.mark.parametrize("seed", bounded([1], range(1, 31)))
+def test_schedules_run_each_time_once_under_faults(seed: int) -> None:
+    with undisturbed():
+        run = Scheduling(seed)
+        assert run.run().broken == []
+    assert all(evidence(run.load.history).values())
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize(
+    ("bug", "kind"),
+    [
+        (lambda it, old: replace(it, due=old.due), "time run twice"),
+        (lambda it, _old: replace(it, due=it.due + 3_000), "time missed"),
+        (lambda it, _old: replace(it, due=it.due + 3_600_000), "schedule stopped"),
+        (lambda it, _old: replace(it, overlap=True), "runs overlap"),
+    ],
+)
+def test_schedule_checks_catch_a_scheduler_that_stores_the_wrong_state(
+    bug: Any, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    advance, storing = runs.advance, runs.storing
+
+    def wrong(task: Any, old: Any, *rest: Any) -> Any:
+        with monkeypatch.context() as patch:
+            patch.setattr(runs, "storing", lambda doc, _, new: storing(doc, task, bug(new, old)))
+            return advance(task, old, *rest)
+
+    monkeypatch.setattr(runs, "advance", wrong)
+    with undisturbed():
+        broken = Scheduling(1, faults=()).run().broken
+    assert kind in {it.partition(":")[0] for it in broken}

@@ -1,0 +1,277 @@
+"""Programs that set, replace, pause, resume, trigger and delete schedules, and a worker for their runs.
+
+load = ScheduleLoad(surroundings, speakers, "seed")
+load.begin()
+...                    # faults
+await load.finish()    # they are healed; reports the violations that ``checkers/schedules`` finds
+
+The worker finishes a run by moving it to another queue, so that a listing at the end has all runs, whatever became of
+the worker's requests. Cancelled runs are in the function's done queue.
+"""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
+from random import Random
+from typing import Any, Final
+
+from raftq.wire.durations import DAY_MS
+from raftq.wire.names import done_queue
+from tests.checkers import schedules as checker
+from tests.checkers.history import DONE, HARNESS_ERROR, REFUSED, UNKNOWN
+from tests.checkers.schedules import INTERVALS_MS, Run, ScheduleCall, ScheduleHistory, Shape, Stamp
+from tests.workloads.client import ATTEMPTS, Client, Surroundings
+from tests.workloads.speaking import InvalidRequestError, Speaker, Told
+
+# For every live schedule to run after the faults. An outage extends the lease of a dead scheduler by up to 30 s.
+RECOVERY_S: Final = 60.0
+_MAX_LISTING: Final = 10_000
+_PAUSE_S: Final = 0.2
+_REPEAT_SHARE: Final = (
+    0.25  # of calls before which an answered one is sent again, which must do nothing
+)
+_VERBS: Final = {"set": 7, "pause": 3, "resume": 5, "trigger": 2, "delete": 1, "get": 2}  # weights
+
+_STEADY: Final = (
+    Shape("steady"),
+    Shape("steady-alone", 400, overlap=False),
+)  # they are set only once
+_CONTESTED: Final = Shape("contested")
+_OF_PROGRAMS: Final = (
+    (Shape("a"), Shape("b", 400, overlap=False), _CONTESTED),
+    (Shape("c", 400), Shape("d", overlap=False), _CONTESTED),
+    (Shape("e"), Shape("f", overlap=False), _CONTESTED),
+)
+SHAPES: Final = tuple(dict.fromkeys(it for shapes in (_STEADY, *_OF_PROGRAMS) for it in shapes))
+
+
+class ScheduleLoad:
+    """All clients of the schedules of one function. ``speakers`` yields a speaker for each client."""
+
+    def __init__(self, run: Surroundings, speakers: Iterator[Speaker], seed: str) -> None:
+        self.history = ScheduleHistory(SHAPES)
+        self.surroundings, self.function = run, f"{run.prefix}cron/report"
+        self.definitions = count()
+        self.finished_queue = f"{run.prefix}cron-finished"
+        self.latest_run_ms: dict[str, int] = {}  # when the newest claimed run was enqueued, by key
+
+        def arguments(name: str) -> tuple[Any, ...]:
+            return self, name, Random(f"{seed}/{name}"), next(speakers)
+
+        self._programs = [
+            _Program(*arguments(f"program{number}"), shapes=shapes)
+            for number, shapes in enumerate(_OF_PROGRAMS)
+        ]
+        self._programs.append(_Installer(*arguments("installer"), shapes=_STEADY))
+        self._inspector = _Program(*arguments("inspector"), shapes=())
+        self._clock, self._worker = _Clock(*arguments("clock")), _Worker(*arguments("runner"))
+        self._tasks: dict[Client, asyncio.Task[None]] = {}
+
+    def begin(self) -> None:
+        """Start the clients."""
+        clients = (*self._programs, self._clock, self._worker)
+        self._tasks = {client: asyncio.create_task(client.run()) for client in clients}
+
+    async def finish(self) -> None:
+        """Stop changing the schedules, wait until each live one has run, check the history, and delete everything."""
+        report = self.surroundings.report
+        try:
+            async with asyncio.timeout(2 * RECOVERY_S):
+                await self._stop(self._programs)
+                await self._wait_for_runs()
+                await self._stop((self._clock, self._worker))
+                await self._list_runs()
+                for violation in checker.violations(self.history):
+                    report(violation)
+                await self._clean_up()
+        except TimeoutError:
+            report(f"no progress: the clients of schedules still wait after {2 * RECOVERY_S:g} s")
+        finally:
+            await self.close()
+
+    async def close(self) -> None:
+        """Stop all clients at once. Idempotent."""
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await self._inspector.close()
+
+    async def _stop(self, clients: Sequence[Client]) -> None:
+        for client in clients:
+            client.is_stopping = True
+        await asyncio.wait([self._tasks[client] for client in clients])
+
+    async def _wait_for_runs(self) -> None:
+        history, now_ns = self.history, self.surroundings.now_ns
+        began_ns = now_ns()
+        while not (history.stamps and history.stamps[-1].began_ns > began_ns):
+            await asyncio.sleep(_PAUSE_S)
+        history.healed_ms = history.stamps[-1].log_ms
+        for shape in SHAPES:
+            while True:
+                has_run = self.latest_run_ms.get(shape.key, 0) > history.healed_ms
+                is_late = now_ns() > began_ns + RECOVERY_S * 1e9
+                call = await self._inspector.call("get", shape)
+                is_idle = call.definition is None or call.is_paused
+                if call.status == DONE and (has_run or is_idle or is_late):
+                    break
+                await asyncio.sleep(_PAUSE_S)
+
+    def _queues(self) -> tuple[str, ...]:
+        """Return the queues of runs. A run moves only to a later one, so a listing in this order misses none."""
+        return self.function, self.finished_queue, done_queue(self.function)
+
+    async def _list_runs(self) -> None:
+        runs: dict[str, Run] = {}
+        for queue in self._queues():
+            listing = await self._inspector.insist("tasks", {"queue": queue, "limit": _MAX_LISTING})
+            if len(listing["tasks"]) == _MAX_LISTING:
+                self.surroundings.report(f"{HARNESS_ERROR}{queue} has too many runs to list")
+            for task in listing["tasks"]:
+                ended_ms = math.inf if queue == self.function else task["modified"]
+                runs[task["id"]] = Run(task["id"], task["schedule"], task["value"]["definition"],
+                                       task["scheduled_at"], task["created"], ended_ms)  # fmt: skip
+        self.history.runs = list(runs.values())
+
+    async def _clean_up(self) -> None:
+        for shape in SHAPES:
+            await self._inspector.insist(
+                "delete_schedule", {"queue": self.function, "key": shape.key}
+            )
+        for queue in self._queues():
+            await self._inspector.insist("delete_tasks", {"queue": queue})
+
+
+class _Client(Client):
+    """A client of the load."""
+
+    def __init__(self, load: ScheduleLoad, name: str, chance: Random, speaker: Speaker) -> None:
+        super().__init__(load.surroundings, name, chance)
+        self._load, self._speaker = load, speaker
+
+    async def close(self) -> None:
+        await self._speaker.close()
+
+    async def _attempt(self, verb: str, document: Mapping[str, Any], wait_s: float = 0.0) -> Told:
+        try:
+            told = await self._speaker.call(self.choose(), verb, document, wait_s)
+        except InvalidRequestError:
+            if verb != "trigger_schedule":
+                raise
+            told = Told(DONE, code="invalid")  # without overlap, while a run is open
+        self.run_of.count("schedules", verb, told.code or told.status)
+        if told.status != DONE:
+            self.choose(other=True)
+        return told
+
+    async def insist(self, verb: str, document: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Repeat a request until it succeeds, and return the response."""
+        while (response := (await self._attempt(verb, document)).response) is None:
+            await asyncio.sleep(_PAUSE_S)
+        return response
+
+
+class _Program(_Client):
+    """Makes one call after another. Its pauses are often long enough for a schedule to run."""
+
+    def __init__(self, *arguments: Any, shapes: Sequence[Shape]) -> None:
+        super().__init__(*arguments)
+        self._shapes, self._unset = shapes, list(shapes)
+        self._answered: deque[tuple[str, dict[str, Any]]] = deque(maxlen=6)
+
+    async def step(self) -> None:
+        if self._unset:
+            if (await self.call("set", self._unset[-1])).status == DONE:
+                self._unset.pop()
+        elif self.chance.random() < 0.1:  # many short waits, so that the client can stop at once
+            await self._change()
+
+    async def _change(self) -> None:
+        if self._answered and self.chance.random() < _REPEAT_SHARE:
+            await self._attempt(*self.chance.choice(self._answered))
+        (verb,) = self.chance.choices(list(_VERBS), list(_VERBS.values()))
+        await self.call(verb, self.chance.choice(self._shapes))
+
+    async def call(self, verb: str, shape: Shape) -> ScheduleCall:
+        """Make a call and record it. A change is retried with its idempotency key."""
+        call = ScheduleCall(shape.key, verb, self.run_of.now_ns())
+        self._load.history.calls.append(call)
+        request, is_possibly_done = self._request(call, shape), False
+        for _ in range(1 if verb == "get" else ATTEMPTS):
+            told = await self._attempt(*request)
+            is_possibly_done |= told.status != REFUSED
+            if told.status == DONE:
+                break
+            await asyncio.sleep(_PAUSE_S * self.chance.random())
+        call.ended_ns, reply = self.run_of.now_ns(), told.response or {}
+        if told.status != DONE:
+            call.status = UNKNOWN if is_possibly_done else REFUSED
+        elif verb == "get":
+            call.status, call.is_paused = DONE, reply.get("paused", False)
+            call.definition = reply.get("arguments", {}).get("definition")
+        else:
+            call.status, call.run_id = DONE if reply else REFUSED, reply.get("id", "")
+            self._answered.append(request)
+        return call
+
+    def _request(self, call: ScheduleCall, shape: Shape) -> tuple[str, dict[str, Any]]:
+        document: dict[str, Any] = {"queue": self._load.function, "key": shape.key}
+        if call.verb == "get":
+            return "schedule", document
+        if call.verb == "set":
+            call.definition = next(self._load.definitions)
+            document |= {
+                "schedule": f"{self.chance.choice(INTERVALS_MS)}ms",
+                "arguments": {"definition": call.definition},
+                "jitter_ms": shape.jitter_ms,
+                "overlap": shape.overlap,
+                "keep_ms": 30 * DAY_MS,
+            }
+        return f"{call.verb}_schedule", document | {"idempotency_key": self.new_key()}
+
+
+class _Installer(_Program):
+    """Sets its schedules and leaves them alone, so that no change revives one that has stopped."""
+
+    async def _change(self) -> None:
+        pass
+
+
+class _Clock(_Client):
+    """Takes stamps. The cluster deletes their tasks."""
+
+    think_s = 0.3
+
+    async def step(self) -> None:
+        began_ns, insert = self.run_of.now_ns(), {"queue": f"{self.run_of.prefix}stamps/gc=0"}
+        if response := (await self._attempt("modify", {"inserts": [insert]})).response:
+            log_ms = response["inserted"][0]["created"]
+            self._load.history.stamps.append(Stamp(began_ns, self.run_of.now_ns(), log_ms))
+
+
+class _Worker(_Client):
+    """Finishes runs. It sometimes stalls or abandons one, so that runs are open when their schedules are due again."""
+
+    think_s = 0.3
+
+    async def step(self) -> None:
+        load = self._load
+        if self._happens(0.02):
+            await asyncio.sleep(2.5)
+        claim = {"queues": [load.function], "claimant": self.name, "limit": 50, "lease_ms": 2_500}
+        moves = []
+        for task in ((await self._attempt("claim", claim)).response or {}).get("tasks", ()):
+            latest_ms = load.latest_run_ms.get(task["schedule"], 0)
+            load.latest_run_ms[task["schedule"]] = max(latest_ms, task["created"])
+            if not self._happens(0.1):
+                moves.append(
+                    {"id": task["id"], "version": task["version"], "queue": load.finished_queue}
+                )
+        if moves:
+            await self._attempt("modify", {"claimant": self.name, "changes": moves})
+
+    def _happens(self, probability: float) -> bool:
+        """Return whether to delay some work. After the faults, that would only prolong the test."""
+        return self._load.history.healed_ms == math.inf and self.chance.random() < probability
