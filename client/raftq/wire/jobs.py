@@ -245,7 +245,7 @@ class DeleteTasksRequest(BulkRequest, kw_only=True):
     """Delete the unclaimed tasks that match a filter, page by page. This needs ``read`` and ``delete``.
 
     Give one ``queue``, or a ``group`` and the ``path`` of a function or app. A path selects all queues at or below it that
-    you may read, so an app's path includes the group's schedules.
+    you may read, so an app's path includes the group's schedules, even those that have run since ``before``.
 
     The filter is as in a list of jobs. Tasks that were inserted or changed after ``before`` are left alone; the default is
     the time of the first page. Workflows that have not ended are skipped without ``force``, because their compensations

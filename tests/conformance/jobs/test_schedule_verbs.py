@@ -133,3 +133,20 @@ async def test_set_schedule_refuses_invalid_fields():
         for name, value, why in mistakes:
             with pytest.raises(Refusal, match=why):
                 await ask(service, "set_schedule", **{**NAME, "schedule": "1h", name: value})
+
+
+async def test_set_schedule_refuses_a_function_without_an_app_on_shards():
+    """Its runs would be inserted into the shard of ``/raftq-schedules``, where no worker finds them."""
+    async with other_shard() as service:
+        with pytest.raises(Refusal, match="with shards"):
+            await ask(service, "set_schedule", queue="/mail", key="k", schedule="1h")
+
+
+async def test_verbs_that_change_nothing_need_only_the_shard_of_the_schedule():
+    name = {"queue": "/news/digest", "key": "k"}
+    async with joined_shards(mail="mail") as shards:
+        shards.lose("mail")
+        web = token(shards["main"], "web", "all:/news/*")
+        assert not (await ask(web, "delete_schedule", **name, idempotency_key="a")).deleted
+        for key in "bc":
+            assert (await ask(web, "set_schedule", **name, schedule="1h", idempotency_key=key)).due

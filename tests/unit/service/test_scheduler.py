@@ -124,7 +124,13 @@ async def test_sweep_counts_runs_as_new_work_in_the_quota(node):
 
 @pytest.mark.parametrize(
     "unknown",
-    [{"catch_up": 5}, {"timezone": "Moon/Base", "schedule": "@hourly"}, {"queue": "/bank/pay"}],
+    [
+        {"catch_up": 5},
+        {"timezone": "Moon/Base", "schedule": "@hourly"},
+        {"queue": "/bank/pay"},
+        {"due": -5},
+        {"keep_ms": 2**70},
+    ],
 )
 async def test_sweep_leaves_a_schedule_that_it_cannot_run_unchanged(node, unknown):
     await node.set()
@@ -213,3 +219,48 @@ async def test_set_schedule_needs_change_on_the_function_records_for_the_schedul
     await node.set(client=web)
     with pytest.raises(Refusal, match="change on queue /shop/raftq-functions"):
         await ask(web, "set_schedule", queue=REPORT, key="", schedule="1h")
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields", "later"),
+    [
+        ("resume_schedule", {}, ("pause_schedule", {})),
+        ("set_schedule", {"schedule": "1h"}, ("set_schedule", {"schedule": "2h"})),
+        ("set_schedule", {"schedule": "1h"}, ("delete_schedule", {})),
+    ],
+)
+async def test_verbs_that_changed_nothing_are_not_applied_by_a_retry(node, verb, fields, later):
+    await node.set()
+    await ask(node.service, verb, **NAME, **fields, idempotency_key="k")
+    await ask(node.service, later[0], **NAME, **later[1])
+    expected = await ask(node.service, "schedules")
+    await ask(node.service, verb, **NAME, **fields, idempotency_key="k")
+    assert await ask(node.service, "schedules") == expected
+
+
+async def test_pause_schedule_gives_a_retry_the_outcome_of_the_first_attempt(node):
+    for _ in range(2):
+        with pytest.raises(Refusal, match="has no schedule"):
+            await ask(node.service, "pause_schedule", **NAME, idempotency_key="early")
+        await node.set()
+    await ask(node.service, "pause_schedule", **NAME, idempotency_key="k")
+    await ask(node.service, "delete_schedule", **NAME)
+    assert (await ask(node.service, "pause_schedule", **NAME, idempotency_key="k")).paused
+
+
+async def test_sweep_is_not_held_back_by_a_task_with_the_id_of_the_last_run(node):
+    await node.set()
+    (run,) = await node.after(HOUR_MS)
+    await ask(node.service, "modify", deletes=[{"id": run.id, "version": 0}])
+    impostor = {"queue": REPORT, "id": run.id, "delay_ms": 99 * HOUR_MS}
+    await ask(node.service, "modify", inserts=[impostor])
+    assert len(await node.after(HOUR_MS)) == 2
+
+
+async def test_delete_tasks_deletes_a_schedule_that_has_run_since_the_selection(node):
+    await node.set(group="acme")
+    selection = {"path": "/shop", "group": "acme", "before": node.clock.time_ms()}
+    await node.after(HOUR_MS)
+    await ask(node.service, "set_schedule", queue=REPORT, key="later", group="acme", schedule="1h")
+    await ask(node.service, "delete_tasks", **selection)
+    assert [it.key for it in (await ask(node.service, "schedules")).schedules] == ["later"]

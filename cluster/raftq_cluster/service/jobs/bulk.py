@@ -12,7 +12,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from raftq.wire import jobs as api
-from raftq.wire.names import is_done_queue
+from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.backends.api import FIRST_PAGE, UNKNOWN, TaskPage
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -148,10 +148,9 @@ class _Action:
         answer = await self._client.read(page, stale=True)
         self._index, (rows, position), before = answer.index, answer.value, reply.before
         unclaimed = [row for row in rows if not (row.at > now_ms and has_holder(row))]
-        claimed, rows = (
-            len(rows) - len(unclaimed),
-            [row for row in unclaimed if row.modified <= before],
-        )
+        claimed = len(rows) - len(unclaimed)
+        is_schedules = role_of(page.query.queue) == "schedules"  # each run changes its schedule
+        rows = [it for it in unclaimed if (it.created if is_schedules else it.modified) <= before]
         count = len(rows)
         if not (self._request.force or is_done_queue(page.query.queue)):
             rows = [row for row in rows if row.kind != WORKFLOW]

@@ -15,7 +15,7 @@ from raftq.wire.journal.entries import failed_child_refusal
 from raftq.wire.names import SQS_PREFIX, is_done_queue, work_queue_of
 from raftq_cluster.service.protocol.jobs import without_outcome
 
-_IMPOSSIBLE_VERSION: Final = 2**31 - 1
+IMPOSSIBLE_VERSION: Final = 2**31 - 1
 _PROXY: Final = ".proxy"
 _MAX_CLAIMANT_BYTES: Final = 64
 _STATE_TEXTS: Final = {
@@ -45,7 +45,7 @@ def refused(id_: str, detail: str, *, needs_fork: bool = False) -> Plan:
 
 def probe(id_: str) -> wire.ModifyRequest:
     """Return a modification that cannot succeed. With an idempotency key, it finds the outcome of an earlier request."""
-    return wire.ModifyRequest(depends=[wire.Target(id=id_, version=_IMPOSSIBLE_VERSION)])
+    return wire.ModifyRequest(depends=[wire.Target(id=id_, version=IMPOSSIBLE_VERSION)])
 
 
 def function_of(task: wire.Task) -> str:

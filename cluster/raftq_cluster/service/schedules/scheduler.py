@@ -136,6 +136,8 @@ class Scheduler:
         task, *open_runs = [
             task_document(it, with_value=False, now_ms=now_ms) for it in (row, *found)
         ]
+        # Any task can take the id of a run that is gone.
+        open_runs = [it for it in open_runs if it.schedule == schedule.key]
         document = runs.advance(task, schedule, open_runs, self._service.new_id())
         document.claimant = CLAIMANT
         return runs.operation_of(self._service, document, schedule.key, schedule.due or now_ms)

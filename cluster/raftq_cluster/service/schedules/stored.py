@@ -8,6 +8,7 @@ from typing import Final, Self
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
+from raftq.wire.documents import DurationMs, TaskKey, TimeMs
 from raftq.wire.schedules import Schedule, jitter_seed, next_run_ms
 
 # What a value can raise that this node cannot read, such as one with a time zone that only newer nodes know.
@@ -23,11 +24,12 @@ class StoredSchedule(
 ):
     """The fields are those of ``ScheduleInfo``. The task has the group, the priority and the error.
 
-    A node does not read a value with an unknown field, because it would lose the field when it writes the value.
+    A node does not read a value with an unknown field, because it would lose the field when it writes the value. An
+    import can store any value, so the fields that runs get have their limits here.
     """
 
     queue: str
-    key: str
+    key: TaskKey
     schedule: str
     timezone: str = "UTC"
     arguments: Raw = NO_FIELDS
@@ -36,12 +38,12 @@ class StoredSchedule(
     start: int | None = None
     end: int | None = None
     overlap: bool = True
-    keep_ms: int | None = None
-    expires_ms: int | None = None
+    keep_ms: DurationMs | None = None
+    expires_ms: DurationMs | None = None
     history: bool = True
     set_by: str = ""
     paused: bool = False
-    due: int | None = None
+    due: TimeMs | None = None
     last_job: str = ""
     is_corrected: bool = False  # whether the arguments have changed since ``last_job`` was enqueued
     undeclared_since: int | None = None

@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 from raftq.wire import documents as wire
 from raftq.wire import schedule_documents as api
 from raftq.wire.jobs import NewJobReply, is_under
-from raftq.wire.names import FUNCTIONS_SUFFIX, schedules_queue
+from raftq.wire.names import FUNCTIONS_SUFFIX, prefix_of, schedules_queue
 from raftq.wire.queues import QueuesRequest
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.core.handlers.authorization import forbidden
@@ -38,6 +38,7 @@ from raftq_cluster.service.schedules.stored import UNREADABLE, StoredSchedule, d
 MAX_ARGUMENT_BYTES: Final = 16 << 10  # they are written again for each run
 NEXT_TIMES: Final = 5
 _MAX_TRIES: Final = 20
+_REFUSED, _UNCHANGED = "refused", "unchanged"  # the ids that probes name
 _ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
 
 
@@ -96,19 +97,29 @@ class _Access:
     async def write(
         self, plan: Callable[[], Awaitable[wire.ModifyRequest | None]]
     ) -> Modified | None:
-        """Read, and apply what ``plan`` returns, until there is no conflict. Return None if nothing was applied."""
+        """Read, and apply what ``plan`` returns, until there is no conflict. Return None if nothing was applied.
+
+        If ``plan`` refuses or has nothing to change, a probe stores that under the idempotency key, or finds the outcome
+        of an earlier attempt. Otherwise a retry could undo a later request.
+        """
         request = self._request
         assert isinstance(request, api.ScheduleRequest)
         check_group(request.group)
         for _ in range(_MAX_TRIES):
             await self.read()
             self._check_group(request)
+            refusal = self.missing()
             try:
                 document = await plan()
             except UNREADABLE as error:
                 raise Refusal("invalid", str(error)) from None
-            if document is None or request.dry_run:
+            except Refusal as error:
+                if request.dry_run or not request.idempotency_key or error.problem().retryable:
+                    raise
+                refusal, document = error, self._probe(_REFUSED)
+            if request.dry_run or not (document or request.idempotency_key):
                 return None
+            document = document or self._probe(_UNCHANGED)
             holder = rules.acting_on(self.task, request.claimant) if self.task else None
             document.claimant = holder.claimant if holder else request.claimant
             document.by, document.idempotency_key = (
@@ -119,7 +130,9 @@ class _Access:
             self.index, (outcome,) = await self._node.run([with_fingerprint(modify, request)])
             if not (isinstance(outcome, Refused) and outcome.code == "dependency"):
                 break
-            if outcome.failed[0].id == self.key:  # the refusal of ``probe``
+            if outcome.failed[0].id == _REFUSED:
+                raise refusal
+            if outcome.failed[0].id == _UNCHANGED:
                 return None
             # The conflict is now the outcome of that idempotency key. A client's retry follows the same chain of keys.
             if used := request.idempotency_key.encode():
@@ -128,9 +141,10 @@ class _Access:
                 )
         return checked(outcome, self.index, Modified)
 
-    def probe(self) -> wire.ModifyRequest:
-        """Return a modification that only finds the outcome of an earlier request with the same idempotency key."""
-        return rules.probe(self.key)
+    def _probe(self, id_: str) -> wire.ModifyRequest:
+        """Like ``rules.probe``, but with a doc, whose namespace leads to the schedule's shard and to no other."""
+        doc = wire.DocDepend(namespace=self.queue, id=id_, version=rules.IMPOSSIBLE_VERSION)
+        return wire.ModifyRequest(doc_depends=[doc])
 
     def _check_group(self, request: api.ScheduleRequest) -> None:
         names_group = request.group or isinstance(request, api.SetScheduleRequest)
@@ -148,6 +162,9 @@ async def set_schedule(
     """Create, replace or end a schedule. Raises ``Refusal``."""
     access = _Access(call, client, request)
     await access.require(INSERT, CHANGE, enqueues=True)
+    if client.shards and prefix_of(request.queue) != prefix_of(access.queue):
+        detail = f"with shards, a scheduled function needs an app: write /APP{request.queue}"
+        raise Refusal("invalid", detail, field="queue")
     await client.wait_for_slot()  # a cron expression that rarely matches takes milliseconds
     wanted = planned = _requested(request, client.tenant.removeprefix(UNLIMITED))
 
@@ -225,23 +242,13 @@ async def trigger_schedule(
     """Enqueue a run now. Raises ``Refusal``."""
     access = _Access(call, client, request)
     await access.require(READ, enqueues=True)
-    refusal = access.missing()
 
     async def plan() -> wire.ModifyRequest:
-        nonlocal refusal
-        try:
-            task, schedule = access.found()
-            open_runs = [] if schedule.overlap else await access.open_runs(schedule)
-            return runs.trigger(task, schedule, open_runs, client.new_id())
-        except Refusal as error:
-            if request.dry_run or not request.idempotency_key or error.problem().retryable:
-                raise
-            refusal = error
-            return access.probe()
+        task, schedule = access.found()
+        open_runs = [] if schedule.overlap else await access.open_runs(schedule)
+        return runs.trigger(task, schedule, open_runs, client.new_id())
 
     modified = await access.write(plan)
-    if modified is None and not request.dry_run:
-        raise refusal
     id_ = "" if modified is None else modified.inserted[0].id
     return access.index, NewJobReply(id=id_, queue=request.queue)
 
@@ -255,7 +262,7 @@ async def delete_schedule(
 
     async def plan() -> wire.ModifyRequest | None:
         if (task := access.task) is None:
-            return access.probe() if request.idempotency_key else None
+            return None
         return wire.ModifyRequest(deletes=[wire.Delete(id=task.id, version=task.version)])
 
     modified = await access.write(plan)
