@@ -28,8 +28,8 @@ from raftq.adapters.taskiq import (
 from raftq.adapters.taskiq.ticks import Tick
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.backoff import Backoff
+from raftq.wire.names import is_trusted_namespace
 from raftq.worker import outages
-from raftq_cluster.service.worker_data import is_worker_namespace
 
 pytestmark = pytest.mark.asyncio
 
@@ -363,4 +363,4 @@ async def test_adapter_stores_all_docs_where_insert_alone_cannot_write(client):
         sent = await one.find_task("double").kicker().with_labels(**schedule.labels).kiq(1)
         await sent.wait_result(check_interval=0.01)
     await source.shutdown()
-    assert [is_worker_namespace(it.name) for it in await client.namespaces()] == [True] * 3
+    assert [is_trusted_namespace(it.name) for it in await client.namespaces()] == [True] * 3
