@@ -122,7 +122,7 @@ async def test_patch_can_be_retired_while_a_shutdown_postpones_its_step(app, job
 
 
 def test_worker_explains_that_it_has_too_many_queues(app):
-    for number in range(1_000):
+    for number in range(1_001):
         app.workflow(name=f"order{number}")(wait_for_approval)
     with pytest.raises(raftq.InvalidRequest, match="several apps"):
         app.worker()
