@@ -1,8 +1,8 @@
 """What decoding a journal's values has decided, so that each replay gets the same ones. Pure.
 
-The journal has a producer's JSON as it was sent, and older results without the fields of a later release. The outcome
-of their validation, and the defaults of such fields, are stored in ``JournalEntry.decoded`` before any work that may
-depend on them begins. :mod:`raftq.jobs.serialization.codec` makes and reads the items.
+The journal has a producer's JSON as it was sent, and results with the classes of an older release. The outcome
+of their validation is stored in ``JournalEntry.decoded``, once for each release that has changed those classes, before
+any work that may depend on it begins. :mod:`raftq.jobs.serialization.codec` makes and reads the items.
 """
 
 import sys

@@ -22,8 +22,8 @@ from raftq.errors import (
 )
 from raftq.jobs.definition import active_run, app_state, awaiting_loop, spec_of
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
+from raftq.jobs.serialization.alignment import sort_sets
 from raftq.jobs.serialization.codec import pack, packed, unpack
-from raftq.jobs.serialization.set_order import sort_sets
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal import entries as wire

@@ -1,13 +1,12 @@
 """What the journal keeps of calls and results. Pure."""
 
 import inspect
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import lru_cache
 from hashlib import blake2b
 from types import FunctionType
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
@@ -129,38 +128,19 @@ def to_raw(value: object, max_bytes: int | None = None) -> Raw:
     return text
 
 
-class StepResult(Result):
-    """The codec of a step's results. If msgspec cannot decode the return type hint, pydantic does, if it is loaded.
+def _checked_codec(function: Callable[..., Any]) -> Result:
+    (codec := Result(function)).check_result()
+    return codec
 
-    Raises:
-        TypeError: no result could be decoded.
+
+_cached_codec: Final = lru_cache(1_000)(_checked_codec)
+
+
+def codec_of(function: Callable[..., Any]) -> Result:
+    """Return the codec of a step function, or raise TypeError if no result could be decoded.
+
+    Closures are not cached, because that would keep their variables alive.
     """
-
-    def __init__(self, function: Callable[..., Any]) -> None:
-        super().__init__(function)
-        try:
-            self.check_result()
-        except TypeError as error:
-            if "pydantic" not in sys.modules:
-                raise
-            self._result_type = Annotated[self._result_type, _for_pydantic()]
-            try:
-                self.check_result()
-            except TypeError:
-                raise error from None
-
-
-@cache
-def _for_pydantic() -> object:
-    """Return an annotation that constrains nothing."""
-    return sys.modules["pydantic"].Field()
-
-
-_cached_codec: Final = lru_cache(1_000)(StepResult)
-
-
-def codec_of(function: Callable[..., Any]) -> StepResult:
-    """Return the codec of a step function. Closures are not cached, because that would keep their variables alive."""
     function = getattr(function, "__func__", function)
     is_static = isinstance(function, FunctionType) and "<locals>" not in function.__qualname__
-    return _cached_codec(function) if is_static else StepResult(function)
+    return _cached_codec(function) if is_static else _checked_codec(function)

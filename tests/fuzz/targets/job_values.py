@@ -117,7 +117,7 @@ def _value(source: Source) -> tuple[dict[str, Any], dict[str, Any]]:
             inner, other = len(shapes), source.below(6)
             parts = {str(source.pick(STEPS)): other, str(step): inner}
             shapes.append({"parts": parts, "items": [inner], "keys": other})
-        meta = {"shapes": shapes, "by_name": source.below(4) == 3}
+        meta = {"shapes": shapes, "validated": source.below(4) == 3}
         header["meta"] = {str(path[0]): meta}
     value = dict(ARGUMENTS)
     if source.below(8) == 7:

@@ -193,3 +193,45 @@ def test_check_against_checks_the_arguments_of_schedules(check, old, new):
     assert (ran.code, ran.out.count("(schedules that could not run: 1, such as 'acme')")) == (2, 1)
     del sys.modules["new_shop"]
     assert check().code == 0
+
+
+@pytest.mark.parametrize("argument", [None, {"id": "p"}], ids=["result", "argument"])
+@pytest.mark.parametrize(
+    ("old", "new", "says"),
+    [
+        ("note: str = None", "note: str = None; fee: int = 0", "OK"),
+        ("id: str", "id: str; fee: int", "fee: Field required"),
+        ("Paid | Declined", "Declined | Paid", "a stored Paid would now be read as Declined"),
+    ],
+)
+def test_check_against_reports_workflow_that_would_wait_for_its_stored_value(
+    check, jobs, monkeypatch, argument, old, new, says
+):
+    code = """
+import pydantic
+
+class Paid(pydantic.BaseModel):
+    id: str
+    note: str = None
+
+class Declined(pydantic.BaseModel):
+    id: str
+    reason: str = ""
+
+Outcome = Paid | Declined
+
+def charge() -> Outcome:
+    return Paid(id="p")
+
+@app.workflow
+def pay(flow, paid: Outcome | None) -> None:
+    if paid is None:
+        flow.options(name="charge").step(charge)
+    flow.receive("never")
+"""
+    monkeypatch.setattr(app, "functions", dict(app.functions))
+    exec(code, {"app": app, "__name__": __name__})
+    app.functions["/shop/pay"].enqueue(argument)
+    jobs.advance()
+    ran = check(("@app.job", code.replace(old, new) + "@app.job"))
+    assert (ran.code, says in ran.out) == (0 if says == "OK" else 2, True), ran

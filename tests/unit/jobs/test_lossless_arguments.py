@@ -132,10 +132,7 @@ def sent(hint: Any, value: object) -> Any:
         (Home, Home(pet=Dog(name="Rex", chip=7)), r"value\.pet: this Dog would arrive as Animal"),
         (Animal, {"name": "Rex", "chip": 7}, "Animal has no field chip"),
         (User, User(name="Ada", password_hash="x1"), r"value\.password_hash would be lost"),
-        (Any, User(name="Ada", password_hash="x1"), r"value\.password_hash"),
-        (dict, {"user": User(name="Ada", password_hash="x1")}, r"value\.user\.password_hash"),
         (Home, {"pet": {"name": "Rex", "chip": 7}}, r"value\.pet: Animal has no field chip"),
-        (Account, Account().paid(5), r"value\._cents: 5 would arrive as 0"),
         (*holding(list[int] | tuple[int, ...], (1,)), r"\(1,\) would arrive as \[1\]"),
         (*holding(dict[str | date, int], {date.min: 1}), "would arrive as '0001"),
         (*holding(set[str | date], {date.min}), "would arrive as '0001"),
@@ -144,7 +141,7 @@ def sent(hint: Any, value: object) -> Any:
         (Price, Price(euros=1.6), r"1\.6 would arrive as 2\.0"),
         (Shape, Box(1), "this Box would arrive as Shape"),
         (list[Shape], [Shape(1), Box(1)], r"value\[1\]: this Box would arrive as Shape"),
-        (set[Shape], {Box(1)}, "would arrive as something else"),
+        (set[Shape], {Box(1)}, "this Box would arrive as Shape"),
         (dict[str, Shape], {"a": Box(1)}, r"value\.a: this Box"),
         (Secretive, Secretive(1, 2), r"value\._b: 2 would arrive as 3"),
         (Any, Secretive(1, 2), "_b of Secretive would be lost"),
@@ -193,6 +190,31 @@ def test_encode_rejects_field_that_would_revert_to_default(default: object, valu
     model = hidden(default, value)
     with pytest.raises(TypeError, match=r"value\.field"):
         sent(type(model), model)
+
+
+def test_encode_omits_private_attribute() -> None:
+    assert sent(Account, Account().paid(5)) == Account()
+
+
+def test_encode_omits_excluded_field_under_any() -> None:
+    assert sent(dict, {"user": User(name="Ada", password_hash="x1")}) == {"user": {"name": "Ada"}}
+
+
+def test_encode_rejects_subclass_of_dataclass_that_compares_by_id() -> None:
+    @dataclasses.dataclass
+    class Entity:
+        id: int
+        __hash__ = None  # type: ignore[assignment]
+
+        def __eq__(self, other: Any) -> bool:
+            return bool(self.id == other.id)
+
+    @dataclasses.dataclass(eq=False)
+    class Named(Entity):
+        name: str
+
+    with pytest.raises(TypeError, match="without name"):
+        sent(Entity, Named(1, "Ada"))
 
 
 def test_encode_keeps_fold_of_ambiguous_datetime() -> None:
@@ -318,7 +340,7 @@ def test_encode_rejects_str_for_bytes(hint: Any, value: object) -> None:
 def test_encode_rejects_str_for_bytes_in_key_or_set() -> None:
     with pytest.raises(TypeError, match="Expected `bytes`, got `str`"):
         sent(dict[bytes, int], {"abcd": 1})
-    with pytest.raises(TypeError, match="would arrive as something else"):
+    with pytest.raises(TypeError, match="Expected `bytes`, got `str`"):
         sent(set[bytes], {"abcd"})
     assert sent(dict[bytes, int], {b"abcd": 1}) == {b"abcd": 1}
 

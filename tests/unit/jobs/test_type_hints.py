@@ -148,8 +148,8 @@ def test_arguments_reject_enum_with_non_json_values() -> None:
     def take(size: Any) -> None: ...
 
     take.__annotations__["size"] = Enum("Size", {"SMALL": (1, 2)})
-    with pytest.raises(TypeError, match=r"size: Enums must contain either all str or all int"):
-        Arguments(take)
+    with pytest.raises(TypeError, match=r"size: .* Input should be \(1, 2\)"):
+        Arguments(take).encode(tuple(take.__annotations__["size"]), {}, encode_custom, decode_custom)
 
 
 def test_arguments_reject_field_with_unresolvable_type() -> None:

@@ -1,7 +1,7 @@
 """Each kind of typed value, through each path: it arrives as it was sent, or its sender gets an error."""
 
 import dataclasses
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from datetime import date, datetime, timedelta, tzinfo
 from decimal import Decimal
@@ -112,6 +112,22 @@ class Box(Generic[T]):
 
     def __post_init__(self) -> None:
         self.label = f"box of {self.item}"
+
+
+@dataclasses.dataclass
+class Pickup:
+    shop: int
+
+
+@dataclasses.dataclass
+class Delivery:
+    street: str
+
+
+@dataclasses.dataclass
+class Scaled:
+    size: int
+    factor: dataclasses.InitVar[int] = 1
 
 
 @attrs.frozen
@@ -374,6 +390,11 @@ ARRIVES = {
     "validator of Any": (Parsed, Parsed(day="2030-01-07")),
     "iterables": (list[Message], [{"content": "hello"}, {"content": [{"text": "hello"}]}]),
     "typed dicts": (Image | Text, {"text": "hello"}),
+    "default of another type": (Choice, Choice(reason="stop")),
+    "union of dataclasses": (Pickup | Delivery, Delivery("Elm Street")),
+    "class that only pydantic reads": (list[IPv4Address], [IPv4Address("192.0.2.1")]),
+    "counter": (Counter[str], Counter("aab")),
+    "init var": (Scaled, Scaled(2)),
     "row": (Table, Table(at=NINE)),
     "unlike items": (
         dict[str, list[Patch | None]],
@@ -407,7 +428,6 @@ ARRIVES_FROM_WORKERS = {
         Choice.model_construct(reason="new", parts=[Cancel.model_construct(kind="undo")]),
         "Input should be 'stop'",
     ),
-    "default of another type": (Choice, Choice(reason="stop"), "Input should be a valid string"),
 }
 
 

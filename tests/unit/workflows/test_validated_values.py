@@ -291,7 +291,7 @@ def test_child_is_validated_if_worker_may_only_insert_it(app, jobs, monkeypatch)
     assert "datetime_future" in next(app.jobs("failed")).status().error
 
 
-def test_rebuild_keeps_attributes_that_hooks_derive():
+def test_decode_result_keeps_attributes_that_hooks_derive():
     class Range(BaseModel):
         day: Day
         _double: int = 0

@@ -1,0 +1,72 @@
+"""Pair the parts of a value with their JSON, to adjust what a library has written, or to find what it has left out. Pure."""
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from raftq.jobs.serialization.hints import hint_of
+from raftq.jobs.serialization.records import compared_field_names, is_model
+
+
+def sort_sets(value: Any, json: Any) -> None:
+    """Sort the lists that stand for sets in ``json``, the encoded ``value``, so that a node recognizes a signal's retry.
+
+    The order of a set differs between processes, and the node cannot tell its JSON from that of a list.
+    """
+    for part, encoded in _aligned(value, json):
+        if isinstance(part, set | frozenset) and isinstance(encoded, list):
+            encoded.sort(key=msgspec.json.encode)
+
+
+def drop_nulls(value: Any, json: Any, keys: Mapping[Any, list[str]]) -> None:
+    """Remove these keys of each class from ``json``, the encoded ``value``, where they are null."""
+    for part, encoded in _aligned(value, json):
+        for key in keys.get(type(part), ()) if isinstance(encoded, dict) else ():
+            if encoded.get(key, ...) is None:
+                del encoded[key]
+
+
+def omitted_fields(value: Any, json: Any) -> Iterator[tuple[Any, str]]:
+    """Yield each record and field that got its default when ``value`` was read from ``json``.
+
+    It skips sets, which do not have the order of their JSON once they are read.
+    """
+    for part, encoded in _aligned(value, json, (set, frozenset)):
+        hint = hint_of(type(part))
+        is_root = getattr(part, "__pydantic_root_model__", False)
+        if hint.is_record and isinstance(encoded, dict) and not is_root:
+            for name, field in (hint.fields or {}).items():
+                if field.is_stored and name not in encoded and field.key not in encoded:
+                    yield part, name
+
+
+def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[tuple[Any, Any]]:
+    """Yield each part that is an array or an object in JSON, the innermost first."""
+    if isinstance(json, list | tuple | dict) and not isinstance(value, skipped):
+        for part, encoded in _parts_of(value, json):
+            yield from _aligned(part, encoded, skipped)
+        yield value, json
+
+
+def _parts_of(value: Any, json: Any) -> Iterable[tuple[Any, Any]]:
+    """Pair the parts of a value with their JSON. Those that a serializer has rearranged are left out."""
+    cls: Any = type(value)
+    if is_model(cls) and cls.__pydantic_root_model__:
+        return [(value.root, json)]
+    if not isinstance(json, dict):
+        is_aligned = isinstance(value, list | tuple | deque | set | frozenset)
+        return zip(value, json, strict=True) if is_aligned and len(value) == len(json) else ()
+    if isinstance(value, Mapping):
+        # The encoder takes the order of the underlying dict, which ``OrderedDict.move_to_end`` does not change.
+        items = dict.values(value) if isinstance(value, dict) else value.values()
+        return zip(items, json.values(), strict=True) if len(value) == len(json) else ()
+    names = compared_field_names(cls) or ()
+    keys = getattr(cls, "__struct_encode_fields__", names)
+    if is_model(cls):
+        keys = [cls.model_fields[name].serialization_alias or name for name in names]
+    return [
+        (getattr(value, name, None), json.get(key, json.get(name)))
+        for name, key in zip(names, keys, strict=True)
+    ]
