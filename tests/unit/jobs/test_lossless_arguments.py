@@ -206,7 +206,7 @@ def test_encode_rejects_subclass_of_dataclass_that_compares_by_id() -> None:
         id: int
         __hash__ = None  # type: ignore[assignment]
 
-        def __eq__(self, other: Any) -> bool:
+        def __eq__(self, other: object) -> bool:
             return bool(self.id == other.id)
 
     @dataclasses.dataclass(eq=False)

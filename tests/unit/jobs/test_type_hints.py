@@ -149,7 +149,9 @@ def test_arguments_reject_enum_with_non_json_values() -> None:
 
     take.__annotations__["size"] = Enum("Size", {"SMALL": (1, 2)})
     with pytest.raises(TypeError, match=r"size: .* Input should be \(1, 2\)"):
-        Arguments(take).encode(tuple(take.__annotations__["size"]), {}, encode_custom, decode_custom)
+        Arguments(take).encode(
+            tuple(take.__annotations__["size"]), {}, encode_custom, decode_custom
+        )
 
 
 def test_arguments_reject_field_with_unresolvable_type() -> None:

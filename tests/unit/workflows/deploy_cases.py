@@ -12,7 +12,7 @@ import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import InitVar, dataclass, field
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
@@ -203,7 +203,7 @@ def required_field_beside_false_null():
         if release.is_new:
             x: int
 
-    return Value, lambda: Value(), Waits("x: Field required")
+    return Value, Value, Waits("x: Field required")
 
 
 @case
@@ -320,7 +320,7 @@ def tax_inherited_v1():
         b: int
 
         @pydantic.validator("a")
-        def adjust(cls, value):
+        def adjust(cls, value):  # noqa: N805
             return value + 1
 
         @pydantic.field_validator("b")
@@ -329,7 +329,7 @@ def tax_inherited_v1():
             return value + 1
 
         @pydantic.root_validator(pre=True)
-        def check(cls, value):
+        def check(cls, value):  # noqa: N805
             return fresh(value)
 
     class Value(Parent):
@@ -373,22 +373,22 @@ def private_from_validator():
 
 @case
 def enum_member_removed():
-    Kind = enum.Enum("E", {"b": "b"} if release.is_new else {"a": "a", "b": "b"})
+    kind = enum.Enum("E", {"b": "b"} if release.is_new else {"a": "a", "b": "b"})
 
     class Value(BaseModel):
-        e: Kind
+        e: kind
 
-    return Value, lambda: Value(e=Kind.a), Waits("Input should be 'b'")
+    return Value, lambda: Value(e=kind.a), Waits("Input should be 'b'")
 
 
 @case
 def enum_member_renamed():
-    Kind = enum.Enum("E", {"b": "b"} if release.is_new else {"a": "a"})
+    kind = enum.Enum("E", {"b": "b"} if release.is_new else {"a": "a"})
 
     class Value(BaseModel):
-        e: Annotated[Kind, BeforeValidator(lambda value: "b" if release.is_new else value)]
+        e: Annotated[kind, BeforeValidator(lambda value: "b" if release.is_new else value)]
 
-    return Value, lambda: Value(e=Kind.a), lambda it, _: it.e is Kind.b
+    return Value, lambda: Value(e=kind.a), lambda it, _: it.e is kind.b
 
 
 @case
@@ -481,7 +481,7 @@ def dataclass_false_null():
     class Value:
         a: str = None
 
-    return Value, lambda: Value(), lambda it, _: it.a is None
+    return Value, Value, lambda it, _: it.a is None
 
 
 @case
@@ -511,7 +511,7 @@ def dataclass_post_init_stamps():
         def __post_init__(self):
             self.a = uuid4().hex
 
-    return Value, lambda: Value(), lambda it, old: it.a == old.a
+    return Value, Value, lambda it, old: it.a == old.a
 
 
 @case
@@ -523,7 +523,7 @@ def dataclass_no_init_id():
         def __post_init__(self):
             self.a = uuid4().hex
 
-    return Value, lambda: Value(), lambda it, old: it.a == old.a
+    return Value, Value, lambda it, old: it.a == old.a
 
 
 @case
@@ -532,7 +532,7 @@ def dataclass_no_init_factory():
     class Value:
         a: UUID = field(init=False, default_factory=uuid4)
 
-    return Value, lambda: Value(), lambda it, old: it.a == old.a
+    return Value, Value, lambda it, old: it.a == old.a
 
 
 @case
@@ -568,7 +568,7 @@ def dataclass_post_init_reads_the_clock():
         def __post_init__(self):
             self.late = release.is_new
 
-    return Value, lambda: Value(), lambda it, _: not it.late
+    return Value, Value, lambda it, _: not it.late
 
 
 @case
@@ -579,7 +579,7 @@ def model_post_init_reads_the_clock():
         def model_post_init(self, _):
             self.late = release.is_new
 
-    return Value, lambda: Value(), lambda it, _: not it.late
+    return Value, Value, lambda it, _: not it.late
 
 
 @case
@@ -595,6 +595,7 @@ def attrs_converter():
 def equal_by_id_subclass():
     class Value(BaseModel):
         id: int
+        __hash__ = None
 
         def __eq__(self, other):
             return self.id == other.id
@@ -635,8 +636,7 @@ def generic_model():
         x: T
         a: Tax
 
-    Value = Box[Tax]
-    return Value, lambda: Value(x=100, a=100), lambda it, _: it.x == it.a == 119
+    return Box[Tax], lambda: Box[Tax](x=100, a=100), lambda it, _: it.x == it.a == 119
 
 
 @case
@@ -751,8 +751,8 @@ def new_field_with_a_set():
 
 @case
 def class_renamed():
-    Value = pydantic.create_model("N" if release.is_new else "O", a=(Tax, ...))
-    return Value, lambda: Value(a=100), lambda it, _: it.a == 119
+    model = pydantic.create_model("N" if release.is_new else "O", a=(Tax, ...))
+    return model, lambda: model(a=100), lambda it, _: it.a == 119
 
 
 @case
@@ -852,7 +852,7 @@ def struct_post_init_reads_the_clock():
         def __post_init__(self):
             self.late = release.is_new
 
-    return Value, lambda: Value(), lambda it, _: not it.late
+    return Value, Value, lambda it, _: not it.late
 
 
 @case
@@ -864,7 +864,7 @@ def attrs_post_init_id():
         def __attrs_post_init__(self):
             self.a = uuid4().hex
 
-    return Value, lambda: Value(), lambda it, old: it.a == old.a
+    return Value, Value, lambda it, old: it.a == old.a
 
 
 @case
@@ -956,7 +956,11 @@ def strict_before_validator():
         def adjust(cls, given):
             return given
 
-    return Value, lambda: Value(at=datetime(2030, 1, 1)), lambda it, _: it.at.year == 2030
+    return (
+        Value,
+        lambda: Value(at=datetime(2030, 1, 1, tzinfo=UTC)),
+        lambda it, _: it.at.year == 2030,
+    )
 
 
 @case
@@ -1056,7 +1060,7 @@ def default_of_omitted_field_changes_new_field():
         def adjust(self):
             return {}
 
-    return Value, lambda: Value(), lambda it, _: (it.a, it.b) == (1, 0)
+    return Value, Value, lambda it, _: (it.a, it.b) == (1, 0)
 
 
 @case
@@ -1074,7 +1078,7 @@ def default_of_omitted_struct_field_changes():
         a: date = date.max if release.is_new else date.min
         b: int | msgspec.UnsetType = msgspec.UNSET
 
-    return Value, lambda: Value(), lambda it, _: (it.a, it.b) == (date.min, msgspec.UNSET)
+    return Value, Value, lambda it, _: (it.a, it.b) == (date.min, msgspec.UNSET)
 
 
 @case
@@ -1082,7 +1086,7 @@ def false_null_gains_a_default():
     class Value(BaseModel):
         note: str = "none" if release.is_new else None
 
-    return Value, lambda: Value(), lambda it, _: it.note is None
+    return Value, Value, lambda it, _: it.note is None
 
 
 @case

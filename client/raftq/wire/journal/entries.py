@@ -334,7 +334,7 @@ class JournalEntry(Struct, omit_defaults=True):
     replies: dict[str, UpdateReply] = field(default_factory=dict)
     """The replies to updates that this entry or an earlier one has read."""
     decoded: dict[str, dict[str, Raw]] = field(default_factory=dict)
-    """What validation has made of values, and the defaults of new fields (``raftq.workflows.decoded``).
+    """What validation has made of values (``raftq.workflows.decoded``).
 
     The keys are ``START``, the numbers of commands, and those of signals as in ``read``; and within each, paths.
     """
