@@ -144,7 +144,6 @@ def sent(hint: Any, value: object) -> Any:
         (set[Shape], {Box(1)}, "this Box would arrive as Shape"),
         (dict[str, Shape], {"a": Box(1)}, r"value\.a: this Box"),
         (Secretive, Secretive(1, 2), r"value\._b: 2 would arrive as 3"),
-        (Any, Secretive(1, 2), "_b of Secretive would be lost"),
     ],
 )
 def test_encode_rejects_lossy_value(hint: Any, value: object, text: str) -> None:
@@ -198,6 +197,7 @@ def test_encode_omits_private_attribute() -> None:
 
 def test_encode_omits_excluded_field_under_any() -> None:
     assert sent(dict, {"user": User(name="Ada", password_hash="x1")}) == {"user": {"name": "Ada"}}
+    assert sent(Any, Secretive(1, 2)) == {"a": 1}
 
 
 def test_encode_rejects_subclass_of_dataclass_that_compares_by_id() -> None:

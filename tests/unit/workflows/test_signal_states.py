@@ -213,7 +213,7 @@ def test_describe_types_gives_names_and_schemas():
 
 
 def test_describe_types_is_bounded_and_survives_types_without_schema():
-    types = {"any": object, "long": Literal["x" * 5_000], "custom": complex}
+    types = {"any": object, "long": Literal["x" * 5_000], "custom": range}
     described = describe_types(types | {str(number): bool for number in range(50)})
     assert (len(described), "any" in described) == (MAX_TYPES, False)
     assert [described[name].schema for name in ("long", "custom", "0")] == [
