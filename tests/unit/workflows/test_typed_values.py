@@ -169,6 +169,12 @@ class Parsed(BaseModel):
     day: Annotated[Any, pydantic.AfterValidator(lambda it: date.fromisoformat(str(it)))]
 
 
+class Reply(BaseModel):
+    """As in google-genai 3.12. ``BaseModel`` itself lacks attributes that its subclasses have."""
+
+    parsed: BaseModel | None = None
+
+
 class Choice(BaseModel):
     """The SDKs of openai (3.76) and anthropic make such models with ``construct``, whatever the server has sent."""
 
@@ -394,6 +400,7 @@ ARRIVES = {
     "union of dataclasses": (Pickup | Delivery, Delivery("Elm Street")),
     "class that only pydantic reads": (list[IPv4Address], [IPv4Address("192.0.2.1")]),
     "counter": (Counter[str], Counter("aab")),
+    "field for any model": (Reply, Reply()),
     "init var": (Scaled, Scaled(2)),
     "row": (Table, Table(at=NINE)),
     "unlike items": (
