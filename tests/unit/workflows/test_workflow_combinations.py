@@ -270,7 +270,7 @@ def test_replay_drops_signal_that_was_dropped_even_if_it_matches_now(app, jobs):
 def test_receive_refuses_type_that_no_signal_could_match(app, jobs):
     @app.workflow
     def order(flow) -> None:
-        flow.receive("approved", Approval | ExplainedApproval)
+        flow.receive("approved", str | bytes)
 
     handle = order.enqueue()
     jobs.advance()
