@@ -21,6 +21,7 @@ import yaml
 from free_ports import free_address
 from raftq import Client, Insert
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+from tests.support.client.schedules import set_schedule
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.node import REPOSITORY
 
@@ -203,6 +204,9 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
         ]
     )
     prometheus.fires("RaftqWorkflowsStuck", cluster=cluster, queue="/shop/order")
+    client.configure("/shop/order", max_tasks=1)
+    set_schedule(client, "/shop/order", "1s", "acme")
+    prometheus.fires("RaftqSchedulesOverdue", cluster=cluster, queue="/shop/raftq-schedules")
 
     def grows() -> bool:
         client.put("/late")
