@@ -1,5 +1,8 @@
 """The node's scheduler on a manual clock: limits, errors, and what clients may do to its tasks."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 import pytest_asyncio
 from msgspec import json
@@ -10,6 +13,7 @@ from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules import scheduler
 from raftq_cluster.service.schedules.scheduler import CLAIMANT, LEASE_MS
 from raftq_cluster.service.service import Service
 
@@ -264,3 +268,24 @@ async def test_delete_tasks_deletes_a_schedule_that_has_run_since_the_selection(
     await ask(node.service, "set_schedule", queue=REPORT, key="later", group="acme", schedule="1h")
     await ask(node.service, "delete_tasks", **selection)
     assert [it.key for it in (await ask(node.service, "schedules")).schedules] == ["later"]
+
+
+async def test_scheduler_rests_half_of_the_time_after_a_burst(node, monkeypatch):
+    clock, rests = ManualClock(), []
+
+    async def full_batch():
+        clock.jump(1_000)
+        return scheduler.BATCH_SIZE
+
+    async def sleep(delay_s):
+        rests.append(delay_s)
+        if len(rests) == 20:
+            raise asyncio.CancelledError
+
+    loop = SimpleNamespace(time=clock.monotonic)
+    fake = SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop)
+    monkeypatch.setattr(scheduler, "asyncio", fake)
+    monkeypatch.setattr(node.service.scheduler, "_run_batch", full_batch)
+    with pytest.raises(asyncio.CancelledError):
+        await node.service.scheduler._run()
+    assert rests == [0] * 16 + [1] * 4

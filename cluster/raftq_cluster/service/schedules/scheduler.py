@@ -32,7 +32,10 @@ CLAIMANT: Final = "raftq-scheduler"
 _SLICE_SIZE: Final = (
     10  # schedules per turn of the event loop; a cron expression can take milliseconds
 )
-_MAX_REST_S: Final = 1.0  # a slower batch has waited for a leader or a database
+_MAX_BATCH_S: Final = 1.0  # a slower batch has waited for a leader or a database
+_BURST_S: Final = (
+    15.0  # of work without rest, so that the many schedules of a full hour run at full speed
+)
 _MAX_ERROR_CHARS: Final = 400
 _HEADER: Final = op.RequestHeader(is_scheduler=True)
 
@@ -64,7 +67,10 @@ class Scheduler:
             await asyncio.wait([task])
 
     async def _run(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop, excess_s = (
+            asyncio.get_running_loop(),
+            0.0,
+        )  # how much longer it has worked than rested
         while True:
             started_s, count = loop.time(), 0
             try:
@@ -72,9 +78,13 @@ class Scheduler:
                 self.failure.clear()
             except Exception as error:  # noqa: BLE001 - the next batch tries again
                 self.failure.note_bug(error)
-            # Rest as long as the batch took, so that schedules leave half of the event loop's time to clients.
-            rest_s = min(loop.time() - started_s, _MAX_REST_S)
-            await asyncio.sleep(rest_s if count == BATCH_SIZE else max(rest_s, INTERVAL_S))
+            # After a burst, rest as long as each batch took. That leaves half of the event loop's time to clients.
+            batch_s = min(loop.time() - started_s, _MAX_BATCH_S)
+            rest_s = max(
+                batch_s if excess_s > _BURST_S else 0, 0 if count == BATCH_SIZE else INTERVAL_S
+            )
+            excess_s = max(0, excess_s + batch_s - rest_s)
+            await asyncio.sleep(rest_s)
 
     async def sweep(self) -> None:
         """Run batches until no schedule is due. For nodes without background tasks."""
@@ -108,10 +118,10 @@ class Scheduler:
         return queues or (await backend.read(DueSchedules(), stale=True)).value or ()
 
     async def _advance(self, rows: tuple[TaskRow, ...]) -> None:
-        modifications = []
+        modifications, last_runs = [], await self._last_runs(rows)
         for number, row in enumerate(rows, 1):
             try:
-                modifications.append(await self._modification(row))
+                modifications.append(await self._modification(row, last_runs))
             except (*UNREADABLE, Refusal) as error:
                 modifications.append(_postponed(row, str(error)))
             if not number % _SLICE_SIZE:
@@ -126,13 +136,26 @@ class Scheduler:
         if retries:
             await self._service.run(retries)
 
-    async def _modification(self, row: TaskRow) -> op.Modify:
-        schedule, now_ms = decode_schedule(row.data), row.modified
-        query = runs.open_runs(schedule)
-        if schedule.overlap:
-            query = Tasks(schedule.queue, "", (schedule.last_job,), 1, omit_values=True)
+    async def _last_runs(self, rows: tuple[TaskRow, ...]) -> dict[str, TaskRow]:
+        """Return the last runs by id. One read is enough for a batch, and each read takes a turn of the event loop."""
+        ids = []
+        for row in rows:
+            with suppress(*UNREADABLE):
+                ids.append(decode_schedule(row.data).last_job)
+        found = await self._read(Tasks("", "", tuple(ids), len(ids), omit_values=True))
+        return {run.id: run for run in found}
+
+    async def _read(self, query: Tasks) -> list[TaskRow]:
         # This node has applied the claim, so a stale read is new enough.
-        found = (await self._backend.read(query, stale=True)).value
+        rows: list[TaskRow] = (await self._backend.read(query, stale=True)).value
+        return rows
+
+    async def _modification(self, row: TaskRow, last_runs: dict[str, TaskRow]) -> op.Modify:
+        schedule, now_ms = decode_schedule(row.data), row.modified
+        last = last_runs.get(schedule.last_job)
+        found = [last] if last is not None and last.queue == schedule.queue else []
+        if not schedule.overlap:
+            found = await self._read(runs.open_runs(schedule))
         task, *open_runs = [
             task_document(it, with_value=False, now_ms=now_ms) for it in (row, *found)
         ]
