@@ -25,7 +25,7 @@ const row = (each) => html`
       <a class="row-link" href="${schedulePage(each)}"><b>${nameOf(each)}</b></a>
       <p class="note wide">${each.queue}${each.group && html`,
         group <a class="above" href="${schedulesPage({ group: each.group })}">${each.group}</a>`}</p>
-      <p class="note under clip">${timesOf(each)} ${isFailing(each) && lastRun(each)}</p></td>
+      <p class="note under clip">${isFailing(each) ? lastRun(each) : timesOf(each)}</p></td>
     <td class="wide">${timesOf(each)}${isCron(each) && html`<p class="note">${each.timezone}</p>`}</td>
     <td class="wide fill clip"><code>${valuePreview({ value: each.arguments })}</code>
       <p class="note">${each.error || (isFailing(each) && headlineOf(each.last.err ?? each.last.error ?? ''))}</p></td>
