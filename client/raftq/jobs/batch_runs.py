@@ -21,6 +21,7 @@ from raftq.jobs.large_results import encode_without_blocking
 from raftq.jobs.run_state import RunState
 from raftq.jobs.runs import Run
 from raftq.model.tasks import Task
+from raftq.model.values import is_array
 from raftq.worker.batches import BatchCall
 from raftq.worker.completions import release
 from raftq.worker.exceptions import Snooze
@@ -52,7 +53,7 @@ async def _run_async(
                 returned = await function.function(batch.items)
             except asyncio.CancelledError as error:
                 raise reason_of(error) from None
-            await encode_without_blocking(batch.set_results, _from_array(returned))
+            await encode_without_blocking(batch.set_results, returned)
     for run in batch.large_runs():
         with batch.failing_on_error(run):
             await bridge_of(app.client).arun(run.check_result_size)
@@ -72,7 +73,7 @@ def _run_sync(
     if not batch.runs:
         return []
     with batch.active(), around(batch.runs[0].current_job(), middlewares):
-        batch.set_results(_from_array(call.call(function.function, batch.items)))
+        batch.set_results(call.call(function.function, batch.items))
     for run in batch.large_runs():
         with batch.failing_on_error(run):
             bridge_of(app.client).run(run.check_result_size)
@@ -188,17 +189,12 @@ class BatchRun:
         return outcomes
 
 
-def _from_array(returned: Any) -> object:
-    """Convert an array, such as NumPy's, to nested lists: its rows have no JSON form."""
-    return returned.tolist() if hasattr(returned, "tolist") else returned
-
-
 def _as_list(returned: Any) -> list[object]:
-    """Return a sequence as a list. Raise TypeError for anything else."""
-    # Being iterable is not enough: a DataFrame yields the names of its columns.
-    is_sequence = isinstance(returned, Sequence) or hasattr(returned, "tolist")
-    if not is_sequence or isinstance(returned, str | bytes):
+    """Return a sequence or an array as a list. Other iterables raise TypeError: a DataFrame yields its columns' names."""
+    items = returned.tolist() if is_array(returned) else returned
+    is_sequence = isinstance(items, Sequence) or hasattr(items, "tolist")  # such as a Series
+    if not is_sequence or isinstance(items, str | bytes):
         raise TypeError(
             f"the function returned a {type(returned).__name__}: return a list with a result for each item, or None"
         )
-    return list(returned)
+    return list(items)

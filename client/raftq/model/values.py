@@ -56,6 +56,12 @@ def to_plain(value: object) -> object:
     raise TypeError(f"JSON cannot express {type(value).__module__}.{type(value).__qualname__}")
 
 
+def is_array(value: Any) -> bool:
+    """Return whether ``tolist()`` has all of a value. It loses a Series' labels, and NumPy's time units and fields."""
+    has_list = hasattr(type(value), "tolist") and not hasattr(value, "keys")
+    return has_list and getattr(getattr(value, "dtype", None), "kind", "") not in ("M", "m", "V")
+
+
 _encode = msgspec.json.Encoder(enc_hook=to_plain).encode
 _to_msgpack = msgspec.msgpack.Encoder(enc_hook=to_plain).encode
 _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")  # such a float in MessagePack

@@ -5,10 +5,11 @@ from math import inf, nan
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
-from tests.support.arrays import DataFrame
+from pydantic import BaseModel, PositiveInt
+from tests.support.arrays import Array, DataFrame, Series
 
 import raftq
+from raftq.jobs.serialization.records import has_more_parts
 from raftq.testing import InMemoryApp
 
 
@@ -130,11 +131,75 @@ def report(request, app, jobs):
         (list[dict[str, float]], [{}, {"x": inf}], r"\[1\]\.x is Infinity"),
         (Any, {"rows": [Row([0, nan])]}, r"\.rows\[0\]\.vector\[1\] is NaN"),
         (Score, Score(loss=nan), r"\.loss is NaN"),
+        (Score | Row, Row([nan]), r"\.vector\[0\] is NaN"),
+        (float, nan, " is NaN"),
+        (list[float], Array([1.0, nan]), r"\[1\] is NaN"),
     ],
 )
 def test_nan_is_refused_with_its_path(app, jobs, path, hint, value, error):
     with pytest.raises((TypeError, raftq.JobFailed), match=f"{error}; use None"):
         path(app, jobs, hint, value)
+
+
+@pytest.mark.parametrize("path", TYPED_PATHS)
+@pytest.mark.parametrize(
+    ("hint", "value", "expected"),
+    [
+        (list[float], Array([1, 2]), [1.0, 2.0]),
+        (list[list[float]], [Array([0.5]), Array([])], [[0.5], []]),
+        (list[PositiveInt], Array([1, 2]), [1, 2]),
+        (bool, Array(items=True), True),
+        (Row, Row(Array([0.5])), Row([0.5])),
+        (Score, Score(details={"a": Array([0.5])}), Score(details={"a": [0.5]})),
+        (Any, {"a": Array([1]), "b": b"hello"}, {"a": [1], "b": "aGVsbG8="}),
+    ],
+)
+def test_array_arrives_as_list_or_scalar(app, jobs, path, hint, value, expected):
+    assert path(app, jobs, hint, value) == repr(expected)
+
+
+@pytest.mark.parametrize("path", [argument, result])
+@pytest.mark.parametrize(
+    ("hint", "value", "error"),
+    [
+        (float, Array([0.5]), "Expected `float`, got `array`"),
+        (list[float], Array([2**53 + 1]), "would arrive as"),
+        (list[int], Array([10**18], kind="M"), "JSON cannot express"),
+        (Any, Series([0.5]), "JSON cannot express"),
+    ],
+)
+def test_array_is_refused_if_it_would_change(app, jobs, path, hint, value, error):
+    with pytest.raises((TypeError, raftq.JobFailed), match=error):
+        path(app, jobs, hint, value)
+
+
+def test_array_is_refused_if_its_hint_is_undefined(app, jobs):
+    with pytest.raises(TypeError, match="its type hint cannot be found"):
+        argument(app, jobs, "numpy.ndarray", Array([0.5]))
+
+
+def test_step_gets_array_itself_and_does_not_convert_it(app, jobs, monkeypatch):
+    weights = Array([0.5])
+    monkeypatch.setattr(Array, "tolist", lambda _: pytest.fail("it may have gigabytes"))
+
+    async def predict(given: Any, _score: Score) -> bool:
+        return given is weights
+
+    @app.workflow
+    async def run(flow) -> bool:
+        return await flow.step(predict, weights, Score(details={"a": weights}))
+
+    assert result_of(run.enqueue(), jobs)
+
+
+def test_progress_and_emit_accept_arrays(report):
+    def use(job):
+        job.progress = {"is_best": Array(items=True)}
+        job.emit(Array([0.5]))
+
+    handle, _ = report(use)
+    assert handle.status().progress == {"is_best": True}
+    assert [it.value for it in handle.stream() if it.type == "chunk"] == [[0.5]]
 
 
 def test_progress_and_emit_refuse_nan_at_once_with_its_path(report):
@@ -147,6 +212,18 @@ def test_progress_and_emit_refuse_nan_at_once_with_its_path(report):
 
     handle, _ = report(use)
     assert handle.status().progress == {"loss": 1.5}
+
+
+@pytest.mark.parametrize("returned", [Array([[1], [2]]), Series([[1], [2]])])
+def test_batch_job_may_return_array_or_series(app, jobs, returned):
+    embed = app.batch_job(name="embed", size=2, keep="1h", order="fifo")(lambda _: returned)
+    handles = [embed.enqueue(text) for text in "ab"]
+    assert [result_of(it, jobs) for it in handles] == [[1], [2]]
+
+
+def test_has_more_parts_counts_items_of_array():
+    matrix = memoryview(bytes(6)).cast("B", (2, 3))
+    assert [has_more_parts([matrix], limit) for limit in (6, 7)] == [True, False]
 
 
 def test_batch_job_that_returns_data_frame_stores_no_column_names(app, jobs):

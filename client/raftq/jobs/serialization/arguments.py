@@ -25,6 +25,7 @@ from raftq.jobs.serialization.json_types import (
     check_result_hint,
     encode,
 )
+from raftq.model.values import is_array
 from raftq.wire.job_header import META, NO_HEADER, VALIDATED, JobHeader, ValueMeta
 from raftq.worker.signatures import annotations_of, signature_of
 
@@ -336,11 +337,12 @@ def _with_keywords(named: dict[str, Any], name: str, keywords: dict[str, Any]) -
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
-    """Refuse an object that was encoded as a string or a dict. Without its type hint, it would arrive in that form.
+    """Refuse an object that was encoded as a string, a dict or a list. Without its type hint, it would arrive in that form.
 
     The items of a list or dict are not checked.
     """
-    if isinstance(encoded, str | dict) and not isinstance(original, type(encoded)):
+    kinds = str | dict | list if is_array(original) else str | dict
+    if isinstance(encoded, kinds) and not isinstance(original, type(encoded)):
         raise TypeError(
             f"{name}: workers could not decode it as {type(original).__name__}, because its type hint"
             " cannot be found at run time. Import or define the type at the top of the module, not in a function nor"

@@ -5,6 +5,7 @@ from asyncio import CancelledError
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from inspect import getattr_static
 from types import BuiltinFunctionType
 from typing import Any, Final
@@ -18,6 +19,8 @@ from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
 
 NOT_JSON: Final = object()
+# A step's closure or an exception may refer to a model's weights, which are too large to convert.
+_HOOK: Final = partial(encode_custom, arrays=False)
 MAX_ERROR_FIELDS: Final = 20
 MAX_RESPONSE_BYTES: Final = 1_000
 # Raised in a workflow's body, these would steer the interpreter or the worker instead of reporting a failure.
@@ -42,9 +45,7 @@ def name_of(function: Any) -> str:
 def to_json_types(value: object) -> Any:
     """Return a value as JSON types, or ``NOT_JSON``."""
     try:
-        return msgspec.to_builtins(
-            value, str_keys=True, enc_hook=encode_custom, order="deterministic"
-        )
+        return msgspec.to_builtins(value, str_keys=True, enc_hook=_HOOK, order="deterministic")
     except (TypeError, ValueError, RecursionError):
         return NOT_JSON
 
