@@ -11,6 +11,7 @@ FOLDERS: Final = ("tests/unit/", "tests/conformance/")
 # ... except those that need the packages of the dependency group "test", or programs such as openssl.
 EXCLUDED: Final = (
     "tests/unit/adapters/",
+    "tests/unit/cli/test_cli_schema_of_values.py",
     "tests/unit/raft/transport/test_transport_authentication.py",
     "tests/unit/raft/transport/test_transport_network.py",
     "tests/unit/raft/transport/test_transport_shards.py",

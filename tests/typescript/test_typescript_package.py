@@ -9,6 +9,7 @@ from typing import Final
 
 import pytest
 
+from tests.support.apps.written import written
 from tests.typescript.projects import PACKAGE, ROOT, Project
 
 pytestmark = pytest.mark.slow
@@ -34,9 +35,20 @@ def test_lock_file_names_no_registry() -> None:
     assert '"resolved"' not in (PACKAGE / "package-lock.json").read_text("utf-8")
 
 
-def test_tsc_refuses_wrong_calls_with_generated_types_and_needs_none(project: Project) -> None:
-    generate = "raftq schema tests.support.apps.catalog | json2ts > catalog.d.ts"
-    project.run(f"{generate}; {TSC} calls.ts pairs.ts failover.ts", PYTHONPATH=str(ROOT))
+def test_tsc_refuses_wrong_calls_and_accepts_what_python_writes(project: Project) -> None:
+    with (project.folder / "written.ts").open("a") as file:
+        for name, it in written():
+            for value, type_ in (
+                (it.external_args, f'Written["/written/{name}_external"]["args"]'),
+                (it.result, f'Written["/written/{name}"]["result"]'),
+            ):
+                print(f"({json.dumps(value)}) satisfies {type_};", file=file)
+    project.run(
+        "raftq schema tests.support.apps.catalog | json2ts > catalog.d.ts;"
+        "raftq schema tests.support.apps.written | json2ts > written_types.d.ts;"
+        f"{TSC} calls.ts written.ts pairs.ts failover.ts",
+        PYTHONPATH=str(ROOT),
+    )
 
 
 def sent_schemas() -> set[str]:

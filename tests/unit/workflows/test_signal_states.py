@@ -208,7 +208,9 @@ def test_describe_types_gives_names_and_schemas():
         "Literal['x.y']",
     ]
     assert types["a"].schema["$defs"]["Decision"]["required"] == ["approved"]
-    assert types["b"].schema["properties"]["address"] == {"$ref": "#/$defs/Address"}
+    assert types["b"].schema["$defs"]["Customer"]["properties"] == {
+        "address": {"$ref": "#/$defs/Address"}
+    }
     assert "city" in types["b"].schema["$defs"]["Address"]["properties"]
 
 
