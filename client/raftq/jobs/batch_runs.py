@@ -190,10 +190,14 @@ class BatchRun:
 
 
 def _as_list(returned: Any) -> list[object]:
-    """Return a sequence or an array as a list. Other iterables raise TypeError: a DataFrame yields its columns' names."""
+    """Return a sequence or an array as a list.
+
+    A DataFrame, or a tuple such as ``labels, scores``, raises TypeError. Its columns would pass for results as soon as
+    halving has made the batch that long.
+    """
     items = returned.tolist() if is_array(returned) else returned
     is_sequence = isinstance(items, Sequence) or hasattr(items, "tolist")  # such as a Series
-    if not is_sequence or isinstance(items, str | bytes):
+    if not is_sequence or isinstance(items, str | bytes | tuple):
         raise TypeError(
             f"the function returned a {type(returned).__name__}: return a list with a result for each item, or None"
         )

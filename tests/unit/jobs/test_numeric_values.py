@@ -235,3 +235,14 @@ def test_batch_job_that_returns_data_frame_stores_no_column_names(app, jobs):
     jobs.advance("1h")
     assert [it.status().state for it in handles] == ["failed"] * 2
     assert "the function returned a DataFrame: return a list" in handles[0].status().error
+
+
+def test_batch_job_that_returns_columns_fails_at_every_size(app, jobs):
+    @app.batch_job(size=4, keep="1h", attempts=4)
+    async def classify(texts: list[str]):
+        return ["spam"] * len(texts), [0.9] * len(texts)  # once halved, as many columns as items
+
+    handles = [classify.enqueue(text) for text in "abcd"]
+    jobs.advance("1h")
+    assert [it.status().state for it in handles] == ["failed"] * 4
+    assert "the function returned a tuple: return a list" in handles[0].status().error
