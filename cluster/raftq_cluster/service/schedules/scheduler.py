@@ -29,13 +29,11 @@ BATCH_SIZE: Final = 100
 LEASE_MS: Final = 5_000
 MAX_RETRY_MS: Final = 30_000
 CLAIMANT: Final = "raftq-scheduler"
-_SLICE_SIZE: Final = (
-    10  # schedules per turn of the event loop; a cron expression can take milliseconds
-)
+# Schedules per turn of the event loop; a cron expression can take milliseconds.
+_SLICE_SIZE: Final = 10
 _MAX_BATCH_S: Final = 1.0  # a slower batch has waited for a leader or a database
-_BURST_S: Final = (
-    15.0  # of work without rest, so that the many schedules of a full hour run at full speed
-)
+# Of work without rest, so that the many schedules of a full hour run at full speed.
+_BURST_S: Final = 15.0
 _MAX_ERROR_CHARS: Final = 400
 _HEADER: Final = op.RequestHeader(is_scheduler=True)
 
@@ -67,10 +65,8 @@ class Scheduler:
             await asyncio.wait([task])
 
     async def _run(self) -> None:
-        loop, excess_s = (
-            asyncio.get_running_loop(),
-            0.0,
-        )  # how much longer it has worked than rested
+        loop = asyncio.get_running_loop()
+        excess_s = 0.0  # how much longer it has worked than rested
         while True:
             started_s, count = loop.time(), 0
             try:

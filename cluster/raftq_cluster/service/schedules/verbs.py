@@ -122,10 +122,8 @@ class _Access:
             document = document or self._probe(_UNCHANGED)
             holder = rules.acting_on(self.task, request.claimant) if self.task else None
             document.claimant = holder.claimant if holder else request.claimant
-            document.by, document.idempotency_key = (
-                holder.by if holder else "",
-                request.idempotency_key,
-            )
+            document.by = holder.by if holder else ""
+            document.idempotency_key = request.idempotency_key
             modify = runs.operation_of(self._client, document, request.key, self.now_ms)
             self.index, (outcome,) = await self._node.run([with_fingerprint(modify, request)])
             if not (isinstance(outcome, Refused) and outcome.code == "dependency"):
@@ -178,12 +176,10 @@ async def set_schedule(
             return None if planned.due is None else wire.ModifyRequest(inserts=[insert])
         with suppress(*UNREADABLE):  # then it starts again
             planned = wanted.replacing(access.found()[1], access.now_ms)
-        if (
-            planned.paused
-        ):  # an operator's pause outlasts the end of a schedule in code, which a deploy can extend
-            planned = replace(
-                planned, due=None, paused=bool(planned.due) or request.key == api.IN_CODE
-            )
+        if planned.paused:
+            # An operator's pause outlasts the end of a schedule in code, which a deploy can extend.
+            stays = bool(planned.due) or request.key == api.IN_CODE
+            planned = replace(planned, due=None, paused=stays)
         if (task.value, task.priority) == (Raw(json.encode(planned)), request.priority):
             return None
         return runs.storing(wire.ModifyRequest(), replace(task, priority=request.priority), planned)
@@ -206,9 +202,8 @@ def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
             json.decode(fields[name] or b"{}", type=dict)
         except UNREADABLE as error:
             raise Refusal("invalid", f"{name}: {error}", field=name) from None
-        fields[name] = Raw(
-            json.format(fields[name] or b"{}", indent=-1)
-        )  # so that spaces are no change
+        # Compact, so that other spacing does not count as new arguments.
+        fields[name] = Raw(json.format(fields[name] or b"{}", indent=-1))
     return StoredSchedule(
         **{name: it for name, it in fields.items() if it is not UNSET}, set_by=set_by
     )
