@@ -17,6 +17,7 @@ from typing import (
     Concatenate,
     Final,
     ParamSpec,
+    Protocol,
     TypeAlias,
     TypeVar,
     Unpack,
@@ -33,6 +34,7 @@ from raftq.jobs.config import (
     JobOptions,
     WorkflowOptions,
     batch_config_of,
+    check_pool,
     config_of,
 )
 from raftq.jobs.definition import AppState, app_state, spec_of
@@ -139,6 +141,13 @@ class _WorkflowDecorator:
     def __call__(self, function: Callable[..., Any], /) -> Any:
         """Register a function as a workflow."""
         return self._make(function)
+
+
+class _ResourceDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[[], AsyncIterator[T]], /) -> AsyncResource[T]: ...
+    @overload
+    def __call__(self, function: Callable[[], Iterator[T]], /) -> Resource[T]: ...
 
 
 class App(MigrationHints):
@@ -385,16 +394,29 @@ class App(MigrationHints):
     def resource(self, function: Callable[[], AsyncIterator[T]], /) -> AsyncResource[T]: ...
     @overload
     def resource(self, function: Callable[[], Iterator[T]], /) -> Resource[T]: ...
-    def resource(self, function: Callable[[], Any], /) -> Any:
+    @overload
+    def resource(self, /, *, pool: str) -> _ResourceDecorator: ...
+    def resource(
+        self, function: Callable[[], Any] | None = None, /, *, pool: str | None = None
+    ) -> Any:
         """Open something once in each worker process, such as a connection, and close it at the end.
 
         The function is a generator with one yield. If it is an ``async def``, only ``async def``
         jobs can use it, and ``await`` it: ``await database()``.
+
+        It opens on first use, or with ``pool`` before the workers of that pool claim a job. If it raises then,
+        the worker stops with a :class:`~raftq.FatalWorkerError`.
         """
-        if isasyncgenfunction(unwrap(function)):
-            return AsyncResource(function)
-        _check_generator(function, "resource")
-        return Resource(function)
+        if pool is not None:
+            check_pool("@app.resource", pool)
+        if function is None:
+            return partial(self.resource, pool=pool)
+        if not (is_async := isasyncgenfunction(unwrap(function))):
+            _check_generator(function, "resource")
+        resource = AsyncResource(function) if is_async else Resource(function)
+        if pool is not None:
+            self._state.pool_resources.append((pool, getattr(function, "__name__", ""), resource))
+        return resource
 
     # --- enqueue and run jobs -------------------------------------------------------------------
 

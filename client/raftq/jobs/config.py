@@ -135,6 +135,14 @@ def refuse_options(names: Iterable[str], target: str, advice: str) -> None:
         raise TypeError(f"{re.sub('_m?s$', '', name)}= has no effect on {target}: {advice}")
 
 
+def check_pool(owner: str, pool: object) -> None:
+    """Raise ValueError unless ``pool`` is a valid name of a worker pool."""
+    if not (isinstance(pool, str) and re.fullmatch(POOL_PATTERN, pool)):
+        raise ValueError(
+            f'{owner}: pool= is a name of up to 64 letters, digits and "_.-", such as "gpu"'
+        )
+
+
 def config_of(queue: str, options: JobOptions) -> JobConfig:
     """Convert the options of the function with this queue. Raise ValueError or TypeError if one is invalid."""
     backoff, expires = options.get("backoff"), options.get("expires")
@@ -159,10 +167,7 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         is_external=options.get("external", False),
     )
     _check_limits(queue, config)
-    if not (isinstance(config.pool, str) and re.fullmatch(POOL_PATTERN, config.pool)):
-        raise ValueError(
-            f'{queue}: pool= is a name of up to 64 letters, digits and "_.-", such as "gpu"'
-        )
+    check_pool(queue, config.pool)
     if config.is_external:
         refuse_options(
             options.keys() & RUN_OPTIONS,

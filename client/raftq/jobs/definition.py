@@ -55,6 +55,7 @@ class AppState:
         """The ``url`` argument of the app. None means ``RAFTQ_URL``, or a node on this machine."""
         self.log_level: int | None = None
         self.middlewares: list[Callable[[Any], Any]] = []
+        self.pool_resources: list[tuple[str, str, Any]] = []  # the pool, the name and the resource
         self.around_enqueue: AroundEnqueue = lambda _job, _insert: _NO_SPAN
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""

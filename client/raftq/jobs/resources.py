@@ -1,20 +1,29 @@
 """Resources that the jobs in a worker process share, such as a connection: opened on first use, closed at exit.
 
 Each has an empty context of its own. Otherwise a pool's background tasks would log and trace as the job that opened it.
+It also opens in a thread or asyncio task of its own, so that a job's timeout or cancellation ends only that job's wait.
 """
 
 import asyncio
 import atexit
+import logging
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import Context
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from raftq.errors import MisuseError
+from raftq.worker.exceptions import FatalWorkerError
+from raftq.worker.threads import DaemonThreads
 
 T = TypeVar("T")
+
+POLL_S: Final = 0.01  # a job polls for the opening, because a wait for a lock cannot be interrupted
+
+_log = logging.getLogger("raftq.worker")
 
 
 class Resource(Generic[T]):
@@ -22,19 +31,41 @@ class Resource(Generic[T]):
 
     def __init__(self, function: Callable[[], Iterator[T]]) -> None:
         self._open = contextmanager(function)
-        self._lock = threading.Lock()
+        self._name = getattr(function, "__name__", "")
+        self._lock = threading.Lock()  # held during an opening
         # By process id, because a forked child must neither use nor close the connection of its parent.
         self._opened: dict[int, tuple[T, ExitStack, Context]] = {}
 
     def __call__(self) -> T:
         """Return the resource, and open it on the first call."""
-        pid = os.getpid()
-        with self._lock:
-            if pid not in self._opened:
+        while (opened := self._opened.get(os.getpid())) is None:
+            errors: list[BaseException] = []
+            thread = threading.Thread(target=self._try_to_open, args=(errors,), daemon=True)
+            # No job interrupts the main thread, and it may be within an import for which another thread would wait.
+            if threading.current_thread() is threading.main_thread():
+                self._try_to_open(errors)
+            else:
+                thread.start()
+            while thread.is_alive() or (self._lock.locked() and not errors):
+                time.sleep(POLL_S)
+            if errors:
+                raise errors.pop()
+        return opened[0]
+
+    def _try_to_open(self, errors: list[BaseException]) -> None:
+        """Open the resource, unless another thread is doing so. Add a failure to ``errors``."""
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            if (pid := os.getpid()) not in self._opened:
                 stack, context = ExitStack(), Context()
                 self._opened[pid] = (context.run(stack.enter_context, self._open()), stack, context)
                 atexit.register(self._close)
-            return self._opened[pid][0]
+        except BaseException as error:  # noqa: BLE001 - the caller raises it, unless it has timed out
+            _log.warning("cannot open the resource %s: %r", self._name, error)
+            errors.append(error)
+        finally:
+            self._lock.release()
 
     def _close(self) -> None:
         if opened := self._opened.get(os.getpid()):
@@ -98,3 +129,13 @@ class AsyncResource(Generic[T]):
         finally:
             opened.cancel()  # has no effect unless the opening was cancelled
             del self._opened[opened.get_loop()]
+
+
+async def open_resource(
+    name: str, resource: Resource[Any] | AsyncResource[Any], threads: DaemonThreads
+) -> None:
+    """Open a resource of a worker's pool, unless it is open. Raise FatalWorkerError if that fails."""
+    try:
+        await (threads.start(resource) if isinstance(resource, Resource) else resource())
+    except (Exception, SystemExit) as error:
+        raise FatalWorkerError(f"cannot open the resource {name}: {error!r}") from error

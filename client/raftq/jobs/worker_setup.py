@@ -22,6 +22,7 @@ from raftq.jobs.config import DEFAULT_POOL, refuse_options
 from raftq.jobs.definition import JobApp, JobDefinition, app_state, log_level_of, spec_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
+from raftq.jobs.resources import open_resource
 from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.handlers import Handler
@@ -76,7 +77,16 @@ def worker_of(
     worker = Worker(client, *queues, **options)
     control = control_of(worker)
     deploy_sync = DeploySync(served)
-    control.on_start = deploy_sync.write
+    running_pools = {spec_of(function).config.pool for _, function in runnable}
+
+    async def load_and_store(client: AsyncClient) -> None:
+        for state in map(app_state, apps):
+            for pool, name, resource in state.pool_resources:
+                if pool in running_pools and state.in_memory is None:  # a test may not need it
+                    await open_resource(name, resource, control.services.threads)
+        await deploy_sync.write(client)
+
+    control.on_start = load_and_store
     control.background = deploy_sync.keep_updated
     for app, function in runnable:
         if spec_of(function).is_workflow:

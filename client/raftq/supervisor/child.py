@@ -13,7 +13,7 @@ from signal import SIGQUIT, SIGUSR1, SIGUSR2
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import RaftqError
+from raftq.errors import InvalidRequest, RaftqError
 from raftq.model.tasks import Change, Task
 from raftq.platforms import resident_bytes
 from raftq.supervisor.log_files import reopen_log_files_soon
@@ -29,7 +29,7 @@ from raftq.worker.worker import control_of
 
 # The heartbeat for each state of a worker; the default is WORKING.
 HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
-# The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
+# The heartbeat interval during startup. It is short, because the other workers wait for the first one.
 START_CHECK_INTERVAL_S: Final = 0.1
 
 _log = logging.getLogger("raftq.worker")
@@ -64,6 +64,7 @@ class SupervisedWorker:
         self._suspect: TaskRun | None = None  # the one that ran alone at the last check
         self._has_isolated = False  # for so long that another process takes over
         self._is_retiring = False
+        self._is_loading = False  # from ``watch`` until the worker is ready to claim
 
     def start(self) -> None:
         """Start the heartbeat thread."""
@@ -95,7 +96,14 @@ class SupervisedWorker:
             await _record_overruns(worker, self._deadlines.take_overruns())
             if on_start is not None:
                 await on_start(client)
+            if self._is_loading and 0 < self._max_memory_bytes < (size := resident_bytes()):
+                raise InvalidRequest(
+                    f"this process uses {size / 2**20:.0f} MiB before its first task, but"
+                    f" --max-memory is {self._max_memory_bytes / 2**20:.0f} MiB"
+                )
+            self._is_loading = False
 
+        self._is_loading = True
         control.on_start, control.deadlines = before_claims, self._deadlines
         control.on_blocked = lambda: self._retire(worker, "a function is blocked")
         self._worker = worker
@@ -129,7 +137,7 @@ class SupervisedWorker:
                 if worker is None:
                     os._exit(1)
                 worker.stop_now()
-            is_starting = worker is None or worker.state == "new"
+            is_starting = worker is None or self._is_loading
             self._stopped.wait(START_CHECK_INTERVAL_S if is_starting else CHECK_INTERVAL_S)
 
     def check(self, worker: Worker) -> None:
@@ -144,9 +152,8 @@ class SupervisedWorker:
             run.is_past_deadline() for run in control.active_runs
         ):
             is_set_aside = control.is_blocked or self._has_isolated
-            os.write(
-                self._pipe, SET_ASIDE if is_set_aside else HEARTBEATS.get(worker.state, WORKING)
-            )
+            beat = STARTING if self._is_loading else HEARTBEATS.get(worker.state, WORKING)
+            os.write(self._pipe, SET_ASIDE if is_set_aside else beat)
         if worker.state == "running" and (overruns := self._deadlines.take_overruns()):
             recording = _record_overruns(worker, overruns)
             asyncio.run_coroutine_threadsafe(recording, control.services.threads.loop)
@@ -154,7 +161,7 @@ class SupervisedWorker:
             _log.info("a source file has changed: restarting")
             self._sources = None  # report the change only once
             worker.stop()
-        if self._max_memory_bytes and resident_bytes() > self._max_memory_bytes:
+        if not self._is_loading and 0 < self._max_memory_bytes < resident_bytes():
             self._retire(worker, "this process has reached its --max-memory")
 
     def _check_isolation(self, worker: Worker) -> None:

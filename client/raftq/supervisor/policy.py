@@ -9,8 +9,8 @@ from typing import Final
 from raftq.transport.backoff import Backoff
 
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
-# The longest wait for a worker's first heartbeat; enough for Python to start on a very busy machine.
-START_TIMEOUT_S: Final = 120.0
+# The heartbeat timeout of a worker that claims no tasks yet. Loading a model can hold the GIL for minutes.
+START_TIMEOUT_S: Final = 600.0
 MIN_HEARTBEAT_TIMEOUT_S: Final = 5.0  # the timeout is the lease, but at least this
 RELEASE_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
@@ -79,18 +79,16 @@ class HeartbeatTimer:
     def __init__(self, limit_s: float, now: float) -> None:
         self.seconds = 0.0
         self._limit_s = limit_s
-        self._has_started = False
         self._checked_at = now
 
-    def check(self, now: float, *, has_heartbeat: bool) -> bool:
+    def check(self, now: float, *, has_heartbeat: bool, has_started: bool = True) -> bool:
         """Record one check, and return whether the worker has exceeded its heartbeat timeout."""
         if has_heartbeat:
-            self._has_started = True
             self.seconds = 0.0
         else:
             self.seconds += min(now - self._checked_at, 2 * CHECK_INTERVAL_S)
         self._checked_at = now
-        return self.seconds > (self._limit_s if self._has_started else START_TIMEOUT_S)
+        return self.seconds > (self._limit_s if has_started else START_TIMEOUT_S)
 
 
 class RestartBackoff:

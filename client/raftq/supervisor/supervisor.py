@@ -7,6 +7,7 @@ loop.
 """
 
 import logging
+import math
 import signal
 from collections.abc import Callable
 from typing import Final, Protocol
@@ -36,6 +37,8 @@ MAX_SET_ASIDE: Final = 3
 # Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no
 # longer stops the supervisor.
 STARTUP_WINDOW_S: Final = 10.0
+# How long the other workers wait for the first one, so that a wrong command line is reported once and not N times.
+HEAD_START_S: Final = 3.0
 
 _log = logging.getLogger("raftq.supervisor")
 
@@ -92,7 +95,9 @@ class WatchedWorker:
             return code
         if self._escalation.mode < StopMode.ABORT:
             self._check_deadlines(now, is_frozen=not beats)
-        is_frozen = self._heartbeat_timer.check(now, has_heartbeat=bool(beats))
+        is_frozen = self._heartbeat_timer.check(
+            now, has_heartbeat=bool(beats), has_started=self.has_started
+        )
         if is_frozen and self._escalation.mode < StopMode.ABORT:
             silent_s = self._heartbeat_timer.seconds
             _log.error("process %d is frozen: no heartbeat for %.0f s", self.process.pid, silent_s)
@@ -174,7 +179,7 @@ class Slot:
                 consequence = ""
             else:
                 consequence = f", and another process starts in {pause_s:.1f} s"
-            if code in FATAL_EXIT_CODES and not worker.has_started:
+            if code > 0 and not worker.has_started:
                 event = f"did not start ({cause})"
             else:
                 event = f"has died ({cause}); its tasks run again when their leases expire"
@@ -207,6 +212,7 @@ class Supervisor:
         self._is_stopping = False
         self._overruns: list[bytes] = []  # of dead workers, until another one gets them
         self._working_since: float | None = None
+        self._head_start_until = math.inf
 
     @property
     def workers(self) -> list[WatchedWorker]:
@@ -228,8 +234,9 @@ class Supervisor:
                 if code is not None:
                     self._on_exit(slot, worker, code, now)
             slot.stop_outdated(now)
-        # Fill only the first slot until a worker is up, so that a wrong command line is reported once and not N times.
-        slots = self._slots[:1] if self._working_since is None else self._slots
+        self._head_start_until = min(self._head_start_until, now + HEAD_START_S)
+        is_first_alone = self._working_since is None and now < self._head_start_until
+        slots = self._slots[:1] if is_first_alone else self._slots
         for slot in slots:
             if not self._is_stopping and slot.needs_worker(now):
                 self._start_worker(slot, now)

@@ -15,13 +15,13 @@ from msgspec import msgpack
 from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
 from tests.support.processes.process_end import pidfd_open
 
-from raftq import App, Worker
+from raftq import App, InvalidRequest, Worker
 from raftq.supervisor import orphan_guard
 from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, SET_ASIDE
+from raftq.supervisor.supervisor import DRAINING, SET_ASIDE, STARTING, WORKING
 from raftq.worker.deadlines import Deadlines, Limit
 from raftq.worker.execution import STUCK_S
 from raftq.worker.worker import control_of
@@ -85,6 +85,38 @@ async def test_worker_drains_and_exits_over_memory_limit(client, pipe):
         handler.go_on.set()
         await running
     assert worker.stats.done == 1
+
+
+@pytest.mark.asyncio
+async def test_worker_exits_with_both_sizes_if_it_starts_over_memory_limit(client, pipe):
+    await client.put("q")
+    worker = Worker(client, "q", handler=Held())
+    supervised = SupervisedWorker(pipe[1], max_memory_bytes=2**20)
+    supervised.watch(worker)
+    supervised.check(worker)
+    with pytest.raises(InvalidRequest, match=r"uses \d+ MiB .* --max-memory is 1 MiB"):
+        await worker.serve()
+    assert worker.stats.claimed == 0
+
+
+@pytest.mark.asyncio
+async def test_heartbeat_reports_starting_until_resources_are_open(app, client, pipe):
+    held = Held()
+
+    @app.resource(pool="default")
+    async def model():
+        yield await held(None)
+
+    await app.job(name="predict")(lambda: None).aenqueue()
+    worker, supervised = app.worker(client=client), SupervisedWorker(pipe[1])
+    supervised.watch(worker)
+    async with serving(worker):
+        await until(lambda: held.started)
+        supervised.check(worker)
+        held.go_on.set()
+        await until(lambda: worker.stats.done)
+        supervised.check(worker)
+    assert os.read(pipe[0], 10) == STARTING + WORKING
 
 
 @pytest.fixture

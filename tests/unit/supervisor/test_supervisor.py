@@ -127,9 +127,11 @@ def test_supervisor_does_not_count_own_suspension_toward_heartbeat_timeout() -> 
     assert machine.started[0].signals == []
 
 
-def test_supervisor_allows_long_worker_startup() -> None:
-    machine = Machine(count=1, beat=b"")
-    machine.pass_s(START_TIMEOUT_S - 2)
+@pytest.mark.parametrize("first_beat", [b"", STARTING])
+def test_supervisor_allows_long_silence_while_worker_loads(first_beat: bytes) -> None:
+    machine = Machine(count=1, beat=first_beat)
+    machine.started[0].beat = b""
+    machine.pass_s(START_TIMEOUT_S - 1)
     assert machine.started[0].signals == []
     machine.pass_s(2)
     assert machine.started[0].signals == [Signals.SIGABRT]
@@ -142,6 +144,14 @@ def test_supervisor_starts_first_worker_alone_and_exits_if_it_fails() -> None:
     machine.pass_s(1)
     assert machine.supervisor.is_stopped
     assert machine.supervisor.exit_code == 2
+
+
+@pytest.mark.parametrize("code", [None, 1])
+def test_supervisor_starts_others_while_first_worker_loads_or_fails_to(code: int | None) -> None:
+    machine = Machine(count=3, beat=STARTING)
+    machine.started[0].code = code
+    machine.pass_s(5)
+    assert len(machine.supervisor.workers) == 3
 
 
 def test_supervisor_starts_others_if_first_worker_exits_between_checks() -> None:
@@ -211,17 +221,18 @@ def test_restart_keeps_old_worker_until_new_code_loads() -> None:
     assert machine.started[-1].signals == []
 
 
+@pytest.mark.parametrize("code", [1, 2])
 def test_failed_restart_log_mentions_no_rerun_tasks(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, code: int
 ) -> None:
     machine = Machine(count=1)
     machine.beat = STARTING
     machine.send(Signals.SIGUSR1)
     machine.pass_s(1)
-    machine.started[-1].code = 2
+    machine.started[-1].code = code
     machine.pass_s(1)
-    said = "process 1 did not start (exit code 2), and the process with the old code keeps running"
-    assert caplog.messages == [said]
+    said = f"did not start (exit code {code}), and the process with the old code keeps running"
+    assert caplog.messages == [f"process 1 {said}"]
 
 
 def test_supervisor_replaces_worker_while_it_drains() -> None:
