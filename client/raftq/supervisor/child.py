@@ -8,22 +8,21 @@ import os
 import sys
 import threading
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from signal import SIGQUIT, SIGUSR1, SIGUSR2
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import InvalidRequest, RaftqError
-from raftq.model.tasks import Change, Task
+from raftq.errors import InvalidRequest
 from raftq.platforms import resident_bytes
+from raftq.supervisor.deaths import report_death
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import SourceWatcher
 from raftq.supervisor.supervisor import DRAINING, SET_ASIDE, STARTING, WORKING
 from raftq.worker import Worker
-from raftq.worker.deadlines import Deadlines, Limit
-from raftq.worker.execution import TaskRun, WorkTimeoutError
-from raftq.worker.retry_policy import RetryPolicy
+from raftq.worker.deadlines import Deadlines
+from raftq.worker.execution import TaskRun
 from raftq.worker.signals import install_signal_handlers
 from raftq.worker.worker import control_of
 
@@ -93,7 +92,9 @@ class SupervisedWorker:
         on_start = control.on_start
 
         async def before_claims(client: AsyncClient) -> None:
-            await _record_overruns(worker, self._deadlines.take_overruns())
+            self._deadlines.set_claimant(client.claimant)
+            if death := self._deadlines.take_death():
+                await report_death(worker, death)
             if on_start is not None:
                 await on_start(client)
             if self._is_loading and 0 < self._max_memory_bytes < (size := resident_bytes()):
@@ -154,9 +155,9 @@ class SupervisedWorker:
             is_set_aside = control.is_blocked or self._has_isolated
             beat = STARTING if self._is_loading else HEARTBEATS.get(worker.state, WORKING)
             os.write(self._pipe, SET_ASIDE if is_set_aside else beat)
-        if worker.state == "running" and (overruns := self._deadlines.take_overruns()):
-            recording = _record_overruns(worker, overruns)
-            asyncio.run_coroutine_threadsafe(recording, control.services.threads.loop)
+        if worker.state == "running" and (death := self._deadlines.take_death()):
+            reporting = report_death(worker, death)
+            asyncio.run_coroutine_threadsafe(reporting, control.services.threads.loop)
         if self._sources is not None and self._sources.have_changed():
             _log.info("a source file has changed: restarting")
             self._sources = None  # report the change only once
@@ -183,35 +184,3 @@ class SupervisedWorker:
             for run in control.active_runs if control.is_blocked else ():
                 # A workflow leaves after its running steps.
                 run.lease.context.is_worker_stopping = True
-
-
-async def _record_overruns(worker: Worker, overruns: list[Limit]) -> None:
-    """Store the timeouts for which the supervisor has killed another worker, on behalf of that worker."""
-    services = control_of(worker).services
-    for id_ in dict.fromkeys(limit.task_id for limit in overruns):
-        limits = [limit for limit in overruns if limit.task_id == id_]
-        try:
-            task = await services.client.task(id_)
-            if task.claimant and task.claims == limits[0].claims and task.queue in worker.queues:
-                changes = _changes_after(services.config(task.queue).policy, task, limits)
-                await services.client.modify(changes=changes, claimant=task.claimant)
-                _log.error(
-                    "task %s of %s has timed out, and has blocked its process", id_, task.queue
-                )
-        except RaftqError as error:
-            _log.warning("cannot record the timeout of task %s: %s", id_, error)
-
-
-def _changes_after(policy: RetryPolicy, task: Task, limits: list[Limit]) -> Sequence[Change]:
-    kind, error = limits[0].kind, WorkTimeoutError(limits[0].timeout_s)
-    # The next claim finds these attempts in the error, and journals their failures.
-    if kind == "step":
-        err = "; ".join(limit.step for limit in limits)
-        return [task.change(delay=0, err=err, reason_code="step_failed")]
-    if kind == "body":  # it is never retried
-        error.add_note(
-            "the body of the workflow has blocked its worker: move the blocking call into a step"
-        )
-        return policy.give_up(task, error).modification.changes
-    error.add_note("it has blocked the event loop or held the GIL, so its process was killed")
-    return policy.retry_or_move(task, error).modification.changes

@@ -9,6 +9,7 @@ loop.
 import logging
 import math
 import signal
+import socket
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -19,7 +20,7 @@ from raftq.supervisor.policy import (
     StopMode,
     overrun_grace_s,
 )
-from raftq.worker.deadlines import Deadlines
+from raftq.worker.deadlines import Deadlines, Death
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
@@ -75,6 +76,8 @@ class WatchedWorker:
         self.is_set_aside = False
         # See ``Deadlines.overdue``; after an abort, the reasons for it.
         self.overruns: set[bytes] = set()
+        self._was_aborted = False
+        self._abort_reason = "it has not stopped in time"
         self._overrun_timer = HeartbeatTimer(overrun_grace_s(heartbeat_timeout_s), now)
         self._escalation = SignalEscalation(drain_s)
         self._heartbeat_timer = HeartbeatTimer(heartbeat_timeout_s, now)
@@ -99,9 +102,7 @@ class WatchedWorker:
             now, has_heartbeat=bool(beats), has_started=self.has_started
         )
         if is_frozen and self._escalation.mode < StopMode.ABORT:
-            silent_s = self._heartbeat_timer.seconds
-            _log.error("process %d is frozen: no heartbeat for %.0f s", self.process.pid, silent_s)
-            self._escalation.begin(StopMode.ABORT, now)
+            self._abort(f"frozen: no heartbeat for {self._heartbeat_timer.seconds:.0f} s", now)
         self._send_due_signals(now)
         return None
 
@@ -113,8 +114,24 @@ class WatchedWorker:
         if earlier & self.overruns:
             self.overruns &= earlier  # the others have become overdue only because of these
         if self._overrun_timer.check(now, has_heartbeat=earlier.isdisjoint(self.overruns)):
-            _log.error("process %d is blocked by a function that has timed out", self.process.pid)
-            self._escalation.begin(StopMode.ABORT, now)
+            self._abort("blocked by a function that has timed out", now)
+
+    def _abort(self, state: str, now: float) -> None:
+        _log.error("process %d is %s", self.process.pid, state)
+        self._abort_reason = f"it was {state}"
+        self._escalation.begin(StopMode.ABORT, now)
+
+    def death(self, code: int) -> Death:
+        """Return what the worker has left when it ended with this exit code."""
+        if self._was_aborted:
+            how = f"was aborted because {self._abort_reason}"
+        elif code >= 0:
+            how = f"exited with code {code}"
+        else:
+            name = next((it.name for it in signal.Signals if it == -code), f"signal {-code}")
+            how = f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
+        cause = f"process {self.process.pid} on {socket.gethostname()} {how}"
+        return self.process.deadlines.death(cause, self.overruns)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Start stopping the worker in the way that ``mode`` says."""
@@ -130,6 +147,7 @@ class WatchedWorker:
     def _send_due_signals(self, now: float) -> None:
         for number in self._escalation.pop_due(now):
             if number == signal.SIGABRT:
+                self._was_aborted = True
                 _log.error("aborting process %d; thread stacks follow", self.process.pid)
             self.process.signal(number)
 
@@ -182,7 +200,7 @@ class Slot:
             if code > 0 and not worker.has_started:
                 event = f"did not start ({cause})"
             else:
-                event = f"has died ({cause}); its tasks run again when their leases expire"
+                event = f"has died ({cause})"
             _log.error("process %d %s%s", worker.process.pid, event, consequence)
 
 
@@ -210,7 +228,7 @@ class Supervisor:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._slots = [Slot() for _ in range(count)]
         self._is_stopping = False
-        self._overruns: list[bytes] = []  # of dead workers, until another one gets them
+        self._deaths: list[Death] = []  # until another worker gets them
         self._working_since: float | None = None
         self._head_start_until = math.inf
 
@@ -241,9 +259,10 @@ class Supervisor:
             if not self._is_stopping and slot.needs_worker(now):
                 self._start_worker(slot, now)
             slot.limit_set_aside(now)
-        for worker in self.workers:
+        # A worker that has started reports a death sooner than one that still imports its code.
+        for worker in sorted(self.workers, key=lambda it: not it.has_started):
             if not (worker.is_draining or worker.overruns):
-                worker.process.deadlines.give_overruns(self._overruns)
+                worker.process.deadlines.give_death(self._deaths)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Stop all workers without replacing them."""
@@ -281,7 +300,8 @@ class Supervisor:
     def _on_exit(self, slot: Slot, worker: WatchedWorker, code: int, now: float) -> None:
         """Remove an exited worker. Stop everything if the command line seems wrong, otherwise plan a replacement."""
         slot.workers.remove(worker)
-        self._overruns += worker.overruns
+        deaths = worker.process.deadlines.take_death(), worker.death(code)
+        self._deaths += [death for death in deaths if death and death.claims]
         if worker is slot.outdated:
             slot.outdated = None
         is_past_startup = (

@@ -60,8 +60,9 @@ class SearchRequest(Selection):
 class Attempt(Reply, kw_only=True, omit_defaults=True):
     """One claim of a task. ``started`` is missing if the node restarted while the attempt ran.
 
-    The outcome ``expired`` means that the lease expired, and ``released`` that the worker gave the task back without an
-    error, as a workflow does when it waits. ``log`` has the attempt's last log lines, if the worker has sent any.
+    The outcome ``expired`` means that the lease expired; it has an ``error`` if a supervisor saw the worker die.
+    ``released`` means that the worker gave the task back without an error, as a workflow does when it waits. ``log`` has
+    the attempt's last log lines, if the worker has sent any.
     """
 
     number: int

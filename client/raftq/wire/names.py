@@ -45,6 +45,7 @@ MAX_STREAM_BYTES: Final = 16 * 2**20
 MAX_LEASE_MS: Final = 7 * 86_400_000
 # After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
 SUSPECT_EXPIRED_LEASES: Final = 2
+ENDED_LEASE_MS: Final = 1  # a change with this lease ends it, and its ``err`` says why
 MAX_EXPIRED_LEASES: Final = 10  # the default limit; so many suggest that a task crashes its workers
 MAX_SNOOZE_MS: Final = 86_400_000  # of a group or queue; the task itself can be snoozed for longer
 MAX_PAUSE_REASON_CHARS: Final = 200

@@ -1,11 +1,11 @@
-"""Show a supervisor the deadlines of the running functions.
+"""Show a supervisor a worker's claims, and the deadlines of its running functions.
 
 A function that blocks the event loop or holds the GIL keeps its worker from enforcing any timeout, and from saying so.
 Each function with a timeout therefore has a row in memory that the supervisor shares. A coroutine also marks its row
 while it executes, and so do the tasks that it creates. That tells the function that blocks the loop from its neighbours.
 
-The supervisor has no client, so it passes the rows of a killed worker to another one. If there is none, or if the task
-was claimed again meanwhile, the overrun counts as an expired lease, like any other crash.
+Each claimed task has a row too, which outlives the worker. The supervisor passes the rows of a dead worker to another
+one, which knows the retry policies. If there is none, the leases expire.
 """
 
 import asyncio
@@ -20,15 +20,20 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import msgpack
 
-# Four for each task of the largest worker; further functions are not watched.
+from raftq.model.tasks import Task
+
+# Four for each task of the largest worker; further functions and claims are not watched.
 MAX_ROWS: Final = 4_096
-MAX_OVERRUNS: Final = 100  # that a worker is given at once
 # The monotonic deadline or 0, whether it is in a thread, and its ``Limit``.
 _ROW: Final = struct.Struct("d?247p")
-# Before the rows are a header of 16-bit numbers, and the overruns of other workers.
-_EXECUTING, _OVERRUN_BYTES, _IS_CROWDED = range(3)
-_OVERRUNS_AT: Final = 8
-_ROWS_AT: Final = _OVERRUNS_AT + MAX_OVERRUNS * _ROW.size
+_CLAIM_ROW: Final = struct.Struct("?65pqqq")  # a ``Claim``; a free row has no id
+_CLAIMANT: Final = struct.Struct("257p")
+# Before the rows are a header of 32-bit numbers, the worker's claimant, and the ``Death`` of another worker.
+_EXECUTING, _DEATH_BYTES, _IS_CROWDED = range(3)
+_CLAIMANT_AT: Final = 16
+_DEATH_AT: Final = _CLAIMANT_AT + _CLAIMANT.size
+_CLAIMS_AT: Final = _DEATH_AT + 2 * MAX_ROWS * _ROW.size
+_ROWS_AT: Final = _CLAIMS_AT + MAX_ROWS * _CLAIM_ROW.size
 SIZE_BYTES: Final = _ROWS_AT + MAX_ROWS * _ROW.size
 
 
@@ -40,6 +45,29 @@ class Limit(NamedTuple):
     timeout_s: float
     kind: Literal["handler", "step", "body"] = "handler"
     step: str = ""
+
+
+class Claim(NamedTuple):
+    """Whether the handler of a claimed task has started, and the task's fields at the claim."""
+
+    has_started: bool
+    task_id: str
+    created: int
+    claims: int
+    expired_leases: int
+
+    def is_current(self, task: Task, claimant: str) -> bool:
+        """Return whether the task with this id still has this claim, and is not a later task or claim."""
+        return (task.created, task.claims, task.claimant) == (self.created, self.claims, claimant)
+
+
+class Death(NamedTuple):
+    """What a dead worker has left: its claims, and the timeouts that it was too blocked to enforce."""
+
+    cause: str
+    claimant: str
+    claims: list[Claim]
+    overruns: list[Limit]
 
 
 @dataclass(slots=True)
@@ -55,8 +83,9 @@ class Deadlines:
 
     def __init__(self, descriptor: int = -1) -> None:
         self._memory = memoryview(mmap.mmap(descriptor, SIZE_BYTES))
-        self._header = self._memory[:_OVERRUNS_AT].cast("H")
+        self._header = self._memory[:_CLAIMANT_AT].cast("I")
         self._free_rows = list(range(MAX_ROWS - 1, 0, -1))
+        self._free_claim_rows = self._free_rows.copy()
 
     @property
     def is_crowded(self) -> bool:
@@ -82,21 +111,52 @@ class Deadlines:
         rows = _ROW.iter_unpack(self._memory[_ROWS_AT:]) if is_frozen else ()
         return {limit for deadline, in_thread, limit in rows if in_thread and 0 < deadline < now}
 
-    def give_overruns(self, overruns: list[bytes]) -> None:
-        """Move results of :meth:`overdue` from a list to this worker, unless it has yet to take the last ones."""
-        if overruns and not self._header[_OVERRUN_BYTES]:
-            data = msgpack.encode(overruns[:MAX_OVERRUNS])
-            self._memory[_OVERRUNS_AT : _OVERRUNS_AT + len(data)] = data
-            self._header[_OVERRUN_BYTES] = len(data)
-            del overruns[:MAX_OVERRUNS]
+    def set_claimant(self, claimant: str) -> None:
+        """Store the name under which this worker claims."""
+        _CLAIMANT.pack_into(self._memory, _CLAIMANT_AT, claimant.encode())
 
-    def take_overruns(self) -> list[Limit]:
-        """Return the limits that the supervisor has given to this worker since the last call."""
-        if not (size := self._header[_OVERRUN_BYTES]):
-            return []
-        overruns = msgpack.decode(self._memory[_OVERRUNS_AT : _OVERRUNS_AT + size])
-        self._header[_OVERRUN_BYTES] = 0
-        return [msgpack.decode(limit, type=Limit) for limit in overruns]
+    def add_claim(self, task: Task) -> int:
+        """Store a claim whose handler has not started, and return its row; 0 if all are in use."""
+        row = self._free_claim_rows.pop() if self._free_claim_rows else 0
+        fields = False, task.id.encode(), task.created, task.claims, task.expired_leases
+        _CLAIM_ROW.pack_into(self._memory, _CLAIMS_AT + row * _CLAIM_ROW.size, *fields)
+        return row
+
+    def start_claim(self, row: int) -> None:
+        """Note that the handler of a claim starts."""
+        self._memory[_CLAIMS_AT + row * _CLAIM_ROW.size] = True
+
+    def remove_claim(self, row: int) -> None:
+        """Free a row from :meth:`add_claim`."""
+        if row:
+            self._memory[_CLAIMS_AT + row * _CLAIM_ROW.size + 1] = 0  # the length of the id
+            self._free_claim_rows.append(row)
+
+    def claims(self) -> list[Claim]:
+        """Return the worker's claims."""
+        rows = _CLAIM_ROW.iter_unpack(self._memory[_CLAIMS_AT + _CLAIM_ROW.size : _ROWS_AT])
+        return [Claim(started, id_.decode(), *rest) for started, id_, *rest in rows if id_]
+
+    def death(self, cause: str, overruns: set[bytes]) -> Death:
+        """Return what this worker has left, after its end. ``overruns`` are from :meth:`overdue`."""
+        claimant = _CLAIMANT.unpack_from(self._memory, _CLAIMANT_AT)[0].decode()
+        limits = [msgpack.decode(limit, type=Limit) for limit in overruns]
+        return Death(cause, claimant, self.claims(), limits)
+
+    def give_death(self, deaths: list[Death]) -> None:
+        """Move the first death from a list to this worker, unless it has yet to take the last one."""
+        if deaths and not self._header[_DEATH_BYTES]:
+            data = msgpack.encode(deaths.pop(0))
+            self._memory[_DEATH_AT : _DEATH_AT + len(data)] = data
+            self._header[_DEATH_BYTES] = len(data)
+
+    def take_death(self) -> Death | None:
+        """Return the death that the supervisor has given to this worker since the last call, if any."""
+        if not (size := self._header[_DEATH_BYTES]):
+            return None
+        death = msgpack.decode(self._memory[_DEATH_AT : _DEATH_AT + size], type=Death)
+        self._header[_DEATH_BYTES] = 0
+        return death
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
         """Make the tasks that a coroutine starts on this loop count as part of it."""

@@ -140,6 +140,7 @@ class TaskRun:
         self.batch: SharedCall | None = None  # set before ``begin``; it replaces the handler's call
         self._shared: SharedCall | None = None  # the same, but not in a dependency handler
         self._services = services
+        self._claim_row = services.deadlines.add_claim(task) if services.deadlines else 0
         # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
         self._deadline_s = math.inf
         self._handler = self._config.handler
@@ -182,6 +183,11 @@ class TaskRun:
         """Release the task as it was claimed, instead of starting its handler."""
         completion = release(self.lease.context.task, delay_ms=delay_ms, was_started=False)
         self._run_step(self._commit, completion)
+
+    def remove_claim(self) -> None:
+        """Stop showing the claim to the supervisor. Call this once, when the run has ended."""
+        if self._services.deadlines:
+            self._services.deadlines.remove_claim(self._claim_row)
 
     def abandon(self) -> None:
         """Commit nothing, and free the slot even if the handler still runs. The task's lease then expires."""
@@ -236,6 +242,8 @@ class TaskRun:
             # Deferred, because finalizing begins the next run: many lost runs in a row would overflow the stack.
             asyncio.get_running_loop().call_soon(self._run_step, self._finalize_as_lost)
             return
+        if self._services.deadlines:
+            self._services.deadlines.start_claim(self._claim_row)
         completion = self._config.policy.before_work(self.lease.task)
         if self.lease.is_cancelled:  # between its claim and its start
             self._commit(release_cancelled(self.lease.task))

@@ -65,6 +65,7 @@ class Slots:
     def remove(self, run: TaskRun) -> None:
         """Forget a run that has ended. If it was the last of its slot, start the next one."""
         if (slot := self.runs.pop(run, None)) is not None:
+            run.remove_claim()
             del slot.runs[run]
             if not slot.runs:
                 self._slots.remove(slot)

@@ -16,7 +16,7 @@ from msgspec import Struct, field, json
 from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import ARGUMENT_FIELDS, argument_jobs, only_fields, raw_result
 from raftq.wire.journal.entries import SignalWait, TimelineMap
-from raftq.wire.names import is_done_queue, role_of
+from raftq.wire.names import ENDED_LEASE_MS, is_done_queue, role_of
 from raftq_cluster.core import events as kinds
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, job_header_of
 from raftq_cluster.core.operations import BYTES
@@ -112,6 +112,8 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
             outcome = FINISHED  # by another client, unless it is cancelled
         worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
         error = after.err if after is not None and outcome in {FAILED, RETRIED} else ""
+        if outcome == EXPIRED and task.at - task.modified == ENDED_LEASE_MS:
+            error = task.err
         contents = _NO_CONTENTS
         if outcome <= CANCELLED:
             outcome, error, contents = _record(event, outcome, error)

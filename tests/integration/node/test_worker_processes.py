@@ -38,6 +38,10 @@ def trouble(name: str) -> str:
         os.kill(os.getpid(), signal.SIGKILL)
     return str(sum(range(10**13)))           # in C, without ever letting go of the GIL
 
+@app.job(keep="1h", attempts=1)
+def too_big() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
 @app.job(keep="1h")
 def wait_for(name: str) -> str:
     pathlib.Path(f"{name} is awaited").touch()
@@ -171,6 +175,15 @@ def test_work_counts_one_failure_for_any_overrun(shop: Shop, function: str, how:
             shop.enqueue(function, how).result(timeout=PATIENCE_S)
         assert shop.enqueue("pid").result(timeout=PATIENCE_S) != old_pid
     assert len((shop.folder / "runs").read_text().splitlines()) == 1
+
+
+def test_work_reports_death_without_waiting_for_lease(shop: Shop) -> None:
+    with (
+        shop.work("--processes", "1", "--lease", "10m"),
+        pytest.raises(raftq.JobFailed, match=r"process \d+ on .* was killed by SIGKILL"),
+    ):
+        shop.enqueue("too_big").result(timeout=PATIENCE_S)
+    assert shop.log().count("has died") == 2
 
 
 def test_work_claims_other_jobs_while_suspect_runs_alone(shop: Shop) -> None:

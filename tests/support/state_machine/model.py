@@ -60,6 +60,7 @@ class Model:
         err = (
             f"the lease expired {'once' if ends == 1 else f'{ends} times in a row'} before the work was done:"
             " the task may crash its workers, or take longer than its lease"
+            " (the limit is the queue's max_expired_leases)"
         )
         if row.err:
             err += f"\nlast error: {row.err.splitlines()[0]}"

@@ -238,20 +238,30 @@ async def test_deadlines_name_coroutine_that_executes_and_not_its_neighbour(app,
 
 
 @pytest.mark.asyncio
-async def test_check_records_overrun_unless_task_was_claimed_again(client, pipe, caplog):
-    for id_ in ("same", "again"):
-        await client.put("q", id=id_)
-        await client.claim("q")
-    deadlines, worker = Deadlines(), Worker(client, "q", handler=Held(), attempts=1)
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_worker_reports_death_before_it_starts_or_while_it_runs(
+    client, other, pipe, caplog, is_running
+):
+    await client.put("q")
+    (task,) = await other.claim("q")
+    dead, deadlines, held, seen = Deadlines(), Deadlines(), Held(), []
+    dead.set_claimant(other.claimant)
+    dead.add_claim(task)
+    worker, deaths = Worker(client, "q", handler=held), [dead.death("it has died", set())]
+
+    async def on_start(_client) -> None:
+        seen.append("it has died" in caplog.text)
+
+    control_of(worker).on_start = on_start
     supervised = SupervisedWorker(pipe[1], deadlines)
     supervised.watch(worker)
+    deadlines.give_death([] if is_running else deaths)
     async with serving(worker):
-        await until(lambda: worker.state == "running")
-        limits = [Limit("again", 0, 2), Limit("gone", 1, 2), Limit("same", 1, 2)]
-        deadlines.give_overruns([msgpack.encode(limit) for limit in limits])
+        await until(lambda: seen)
+        deadlines.give_death(deaths)
         supervised.check(worker)
-        await until(lambda: "has timed out" in caplog.text)
-    assert [(task.id, task.attempt) for task in await client.tasks("q/err")] == [("same", 1)]
+        await until(lambda: held.started)
+    assert seen == [not is_running]
 
 
 @pytest.mark.asyncio

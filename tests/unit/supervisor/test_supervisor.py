@@ -1,8 +1,10 @@
 """The supervisor, with fake processes: when it starts, stops and replaces workers."""
 
 import signal
+import socket
 import time
 from signal import Signals
+from types import SimpleNamespace
 
 import pytest
 
@@ -21,6 +23,7 @@ from raftq.worker.signals import SAME_REQUEST_S
 DRAIN_S = 20.0
 HEARTBEAT_TIMEOUT_S = 30.0
 STARTING, WORKING = b"s", b"w"
+TASK = SimpleNamespace(id="t", created=1, claims=1, expired_leases=0)
 
 
 class Scripted:
@@ -333,6 +336,7 @@ def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
     monkeypatch.setattr(time, "monotonic", lambda: machine.now)
     blocked, other = machine.started
     blocked.beat = beat
+    blocked.deadlines.add_claim(TASK)
 
     def block() -> None:
         if loop_timeout_s is None:
@@ -342,8 +346,30 @@ def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
 
     blocked.deadlines.call_in_thread(Limit("thread", 1, 1), block)
     assert bool(blocked.signals) == bool(blamed)
-    assert other.deadlines.take_overruns() == []  # or two runs would overlap
+    assert other.deadlines.take_death() is None  # or two runs would overlap
     blocked.code = -signal.SIGKILL
     machine.pass_s(1)
-    given = [limit for process in machine.started for limit in process.deadlines.take_overruns()]
-    assert [limit.task_id for limit in given] == blamed
+    assert [limit.task_id for limit in other.deadlines.take_death().overruns] == blamed
+
+
+@pytest.mark.parametrize(
+    ("code", "how"),
+    [(-9, "was killed by SIGKILL (out of memory?)"), (-11, "was killed by SIGSEGV"), (-40, "was killed by signal 40"),
+     (0, "exited with code 0"), (None, "was aborted because it was frozen")],
+)  # fmt: skip
+def test_supervisor_passes_claims_of_dead_worker_on_until_one_takes_them(code, how) -> None:
+    machine = Machine(count=1)
+    (first,) = machine.started
+    first.deadlines.add_claim(TASK)
+    if code is None:
+        first.beat = b""
+        machine.pass_s(HEARTBEAT_TIMEOUT_S + 1)
+    first.code = -signal.SIGABRT if code is None else code
+    machine.pass_s(3)
+    machine.started[1].code = 1
+    machine.pass_s(3)
+    death = machine.started[2].deadlines.take_death()
+    assert death.cause.startswith(f"process 0 on {socket.gethostname()} {how}")
+    assert [claim.task_id for claim in death.claims] == [TASK.id]
+    machine.pass_s(1)
+    assert machine.started[2].deadlines.take_death() is None

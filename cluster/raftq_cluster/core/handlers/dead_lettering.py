@@ -54,5 +54,6 @@ def _reason(task: Task) -> str:
     reason = (
         f"the lease expired {how_often} before the work was done:"
         " the task may crash its workers, or take longer than its lease"
+        " (the limit is the queue's max_expired_leases)"
     )
     return f"{reason}\nlast error: {first_line(task.shared.err)}" if task.shared.err else reason

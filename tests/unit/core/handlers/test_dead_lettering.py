@@ -31,7 +31,8 @@ def test_max_expired_leases_dead_letters_task_when_last_lease_expires(table: Tas
     assert (task.queue, task.origin, task.claimant) == ("/a/err", "/a", "")
     assert task.err == (
         "the lease expired once before the work was done:"
-        " the task may crash its workers, or take longer than its lease\nlast error: no"
+        " the task may crash its workers, or take longer than its lease"
+        " (the limit is the queue's max_expired_leases)\nlast error: no"
     )
 
 
