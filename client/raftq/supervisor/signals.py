@@ -141,18 +141,19 @@ class SignalledWorker:
             worker.stop_now()
 
 
-def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
+def supervise(count: int, *, concurrency: int, drain_s: float, lease_s: float) -> int:
     """Run this command line in ``count`` worker processes until they are stopped. Return the exit code."""
     command, directory = process_command(), working_directory()
 
-    def start() -> WorkerProcess:
+    def start(index: int) -> WorkerProcess:
         change_directory(directory)
-        return WorkerProcess(command)
+        return WorkerProcess(command, {**os.environ, "RAFTQ_PROCESS_INDEX": str(index)})
 
     # A worker that was frozen for a whole lease has already lost its tasks, so killing it loses nothing.
     supervisor = Supervisor(
         start,
         count=count,
+        concurrency=concurrency,
         drain_s=drain_s,
         heartbeat_timeout_s=max(MIN_HEARTBEAT_TIMEOUT_S, lease_s),
     )

@@ -161,9 +161,11 @@ class Slot:
         """During a restart, the old worker, which keeps claiming tasks until its successor does."""
         self.restarts = RestartBackoff()
 
-    def needs_worker(self, now: float) -> bool:
-        """Return whether a new worker should be started in this slot now."""
-        is_free = all(worker.is_draining or worker is self.outdated for worker in self.workers)
+    def needs_worker(self, now: float, *, may_overlap: bool) -> bool:
+        """Return whether a new worker should be started in this slot now. A restart always overlaps."""
+        is_free = all(
+            (may_overlap and it.is_draining) or it is self.outdated for it in self.workers
+        )
         count = sum(not worker.is_set_aside for worker in self.workers)
         return is_free and count < MAX_SLOT_WORKERS and now >= self.restarts.next_at
 
@@ -208,22 +210,25 @@ class Supervisor:
     """Keeps workers running. The caller must call ``check`` once a second, and pass on signals.
 
     Args:
-        start: starts a worker process; can raise OSError.
+        start: starts a worker process for the slot with an index; can raise OSError.
         count: the number of workers.
+        concurrency: that of each worker. With 1, a successor waits until its predecessor has exited.
         drain_s: how long a worker can continue with its tasks when it must stop.
         heartbeat_timeout_s: a worker that sends no heartbeat for longer counts as frozen.
     """
 
     def __init__(
         self,
-        start: Callable[[], Process],
+        start: Callable[[int], Process],
         *,
         count: int,
+        concurrency: int,
         drain_s: float,
         heartbeat_timeout_s: float,
     ) -> None:
         self.exit_code = 0
         self._start = start
+        self._may_overlap = concurrency > 1
         self._drain_s = drain_s
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._slots = [Slot() for _ in range(count)]
@@ -256,7 +261,7 @@ class Supervisor:
         is_first_alone = self._working_since is None and now < self._head_start_until
         slots = self._slots[:1] if is_first_alone else self._slots
         for slot in slots:
-            if not self._is_stopping and slot.needs_worker(now):
+            if not self._is_stopping and slot.needs_worker(now, may_overlap=self._may_overlap):
                 self._start_worker(slot, now)
             slot.limit_set_aside(now)
         # A worker that has started reports a death sooner than one that still imports its code.
@@ -288,7 +293,7 @@ class Supervisor:
 
     def _start_worker(self, slot: Slot, now: float) -> None:
         try:
-            process = self._start()
+            process = self._start(self._slots.index(slot))
         except OSError as error:
             pause_s = slot.restarts.record_exit(0.0, now, has_failed=True)
             _log.error("cannot start a process, retrying in %.1f s: %s", pause_s, error)

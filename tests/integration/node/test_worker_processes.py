@@ -29,6 +29,10 @@ def pid() -> int:
     return os.getpid()
 
 @app.job(keep="1h")
+def index() -> str:
+    return os.environ["RAFTQ_PROCESS_INDEX"]
+
+@app.job(keep="1h")
 def trouble(name: str) -> str:
     try:
         pathlib.Path(name).touch(exist_ok=False)
@@ -229,6 +233,7 @@ def test_work_max_jobs_recycles_worker_without_losing_job(staffed: Shop) -> None
     jobs = [staffed.enqueue("pid") for _ in range(8)]
     pids = Counter(job.result(timeout=PATIENCE_S) for job in jobs)
     assert max(pids.values()) <= 3
+    assert staffed.enqueue("index").result(timeout=PATIENCE_S) in {"0", "1"}
 
 
 def test_job_of_killed_worker_is_done_by_another(staffed: Shop) -> None:

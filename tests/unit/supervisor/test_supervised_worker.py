@@ -298,6 +298,23 @@ async def test_worker_postpones_suspect_if_no_process_could_take_over(client, pi
     assert "crash isolation" in (await client.reason("suspect")).text
 
 
+@pytest.mark.parametrize(("concurrency", "beat"), [(1, WORKING), (2, SET_ASIDE)])
+@pytest.mark.asyncio
+async def test_worker_gives_way_for_suspect_unless_it_runs_alone_anyway(
+    client, pipe, concurrency, beat
+):
+    await client.put("q", id="suspect")
+    await client.modify(changes=[(await client.task("suspect")).change(expired_leases=2)])
+    held, supervised = Held(), SupervisedWorker(pipe[1])
+    worker = Worker(client, "q", handler=held, concurrency=concurrency)
+    supervised.watch(worker)
+    async with serving(worker):
+        await until(lambda: held.started)
+        for _ in range(2):
+            supervised.check(worker)
+    assert os.read(pipe[0], 10) == WORKING + beat
+
+
 def test_sources_detect_change_even_in_unimportable_file(tmp_path, monkeypatch):
     broken = tmp_path / "broken_source.py"
     broken.write_text("1 +")

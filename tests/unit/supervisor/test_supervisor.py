@@ -49,20 +49,26 @@ class Scripted:
 class Machine:
     """A supervisor, the processes that it has started, and the time."""
 
-    def __init__(self, count: int = 2, beat: bytes = WORKING) -> None:
+    def __init__(self, count: int = 2, beat: bytes = WORKING, concurrency: int = 2) -> None:
         self.beat = beat
         self.has_room = True
         self.now = 1_000.0
         self.started: list[Scripted] = []
+        self.indexes: list[int] = []
         self.supervisor = Supervisor(
-            self._start, count=count, drain_s=DRAIN_S, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S
+            self._start,
+            count=count,
+            concurrency=concurrency,
+            drain_s=DRAIN_S,
+            heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S,
         )
         self.signalled = SignalledSupervisor(self.supervisor, actions(has_terminal=False))
         self.pass_s(2)
 
-    def _start(self) -> Scripted:
+    def _start(self, index: int) -> Scripted:
         if not self.has_room:
             raise BlockingIOError
+        self.indexes.append(index)
         self.started.append(Scripted(len(self.started), self.beat))
         return self.started[-1]
 
@@ -201,8 +207,10 @@ def test_sighup_replaces_workers_after_they_release_tasks_and_exit() -> None:
     assert len(machine.started) == 4
 
 
-def test_sigusr1_starts_new_workers_while_old_ones_drain() -> None:
-    machine = Machine()
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_sigusr1_starts_new_workers_while_old_ones_drain(concurrency: int) -> None:
+    machine = Machine(concurrency=concurrency)
+    machine.pass_s(1)
     machine.send(Signals.SIGUSR1)
     machine.pass_s(2)
     assert len(machine.supervisor.workers) == 4
@@ -243,6 +251,31 @@ def test_supervisor_replaces_worker_while_it_drains() -> None:
     machine.started[0].beat = DRAINING
     machine.pass_s(1)
     assert len(machine.started) == 3
+
+
+@pytest.mark.parametrize("cause", [DRAINING, SET_ASIDE, Signals.SIGHUP])
+def test_supervisor_replaces_worker_with_concurrency_1_after_its_exit(
+    cause: bytes | Signals,
+) -> None:
+    machine = Machine(count=1, concurrency=1)
+    if isinstance(cause, bytes):
+        machine.started[0].beat = cause
+    else:
+        machine.send(cause)
+    machine.pass_s(5)
+    assert len(machine.started) == 1
+    machine.started[0].code = 0
+    machine.pass_s(1)
+    assert len(machine.started) == 2
+
+
+def test_supervisor_gives_replacement_the_index_of_its_predecessor() -> None:
+    machine = Machine(count=3)
+    machine.started[1].code = -signal.SIGKILL
+    machine.pass_s(2)
+    machine.started[2].beat = SET_ASIDE
+    machine.pass_s(1)
+    assert machine.indexes == [0, 1, 2, 1, 2]
 
 
 def test_supervisor_runs_at_most_two_workers_per_slot() -> None:
