@@ -46,6 +46,7 @@ if TYPE_CHECKING:
         PartialEnqueueError,
         Schedule,
         Status,
+        as_completed,
         current_job,
         current_jobs,
     )
@@ -134,6 +135,7 @@ _EXPORTS: "Final" = {
         "PartialEnqueueError",
         "Schedule",
         "Status",
+        "as_completed",
         "current_job",
         "current_jobs",
     ),
@@ -250,6 +252,7 @@ __all__ = [
     "WorkflowHandle",
     "WorkflowPage",
     "WorkflowReport",
+    "as_completed",
     "current_job",
     "current_jobs",
     "current_step",

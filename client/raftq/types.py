@@ -6,6 +6,7 @@ For example, ``client.queues()`` returns a list of :class:`Queue`. You do not cr
 from raftq.app import BatchJobDecorator
 from raftq.client.async_client import ClaimedDocs
 from raftq.jobs.batch import Batch
+from raftq.jobs.waiting import AsCompleted
 from raftq.model.tasks import TaskPage
 from raftq.transport.clock import Clock
 from raftq.wire.diagnosis import (
@@ -53,6 +54,7 @@ from raftq.workflows.sync_flow import Begin, Pending
 
 __all__ = [
     "ActionResult",
+    "AsCompleted",
     "Attempt",
     "Batch",
     "BatchJobDecorator",

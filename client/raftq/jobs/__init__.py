@@ -7,6 +7,7 @@ from raftq.jobs.batch import PartialEnqueueError
 from raftq.jobs.current import CurrentJob, current_job, current_jobs
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
+from raftq.jobs.waiting import as_completed
 from raftq.wire.schedules import Schedule
 
 __all__ = [
@@ -16,6 +17,7 @@ __all__ = [
     "PartialEnqueueError",
     "Schedule",
     "Status",
+    "as_completed",
     "current_job",
     "current_jobs",
 ]

@@ -398,7 +398,7 @@ class Job(MigrationHints, Generic[R_co]):
                 raise
         else:
             is_decided = task.queue != self.function.queue
-            _check_may_wait(self, is_decided=is_decided)
+            check_may_wait(self, is_decided=is_decided)
         return StreamReader(
             self._ref.id,
             after,
@@ -462,7 +462,7 @@ class Job(MigrationHints, Generic[R_co]):
         if not job_state.is_kept(task, spec_of(self.function).config.keep_ms):
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
         is_decided = job_state.is_decided(task, self.function.queue)
-        _check_may_wait(self, is_decided=is_decided)
+        check_may_wait(self, is_decided=is_decided)
         return not is_decided
 
     def _decode_result(self, task: Task) -> R_co:
@@ -574,7 +574,7 @@ def _cancelled_text(task: Task) -> str:
     return f"the job was cancelled{reason}"
 
 
-def _check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
+def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
     A job may only read the result of a job that has ended (``is_decided``) and that someone else has enqueued. If it could

@@ -1,0 +1,130 @@
+"""``as_completed``: wait for many jobs by polling their ids. A waiting request for each would overload a node."""
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+from functools import partial
+from math import inf
+from typing import Any, Final, TypeVar
+
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import bridge_of
+from raftq.errors import JobNotFound, RaftqError
+from raftq.jobs.definition import JobApp, app_state, kept_for_ms
+from raftq.jobs.handles import KEEP_HINT, Job, check_may_wait, ref_of
+from raftq.model.tasks import Task
+from raftq.transport.clock import SYSTEM_CLOCK
+from raftq.wire.durations import Duration, duration_s
+from raftq.wire.names import queues_of
+
+J = TypeVar("J", bound=Job[Any])
+
+JOBS_PER_POLL: Final = 256
+MAX_READS_PER_S: Final = 1_500  # of jobs that have not ended
+MIN_PAUSE_S: Final = 0.02  # between two polls; it grows while no job ends, so waiting is cheap
+MAX_PAUSE_S: Final = 1.0
+
+
+def as_completed(jobs: Iterable[J], timeout: Duration | None = None) -> "AsCompleted[J]":
+    """Yield each of these jobs or workflows when it has finished, has failed for good, or was cancelled.
+
+    The iterator works with ``for`` and ``async for``, and has a length for tqdm. It yields one handle for each that
+    you pass, in no particular order. It polls 256 jobs at a time, at least once a second, and faster while it
+    finds ended ones. After its first response, it continues through outages. ``timeout`` counts from this call.
+
+    Raises:
+        TimeoutError: a poll after the timeout has failed, or has found jobs that have not ended. They are not cancelled.
+        JobNotFound: a job is no longer kept, or was never enqueued. Or, at the call, a handle's function has no ``keep``.
+        Reject: you call this inside another job, which must not wait.
+    """
+    return AsCompleted(jobs, inf if timeout is None else duration_s(timeout))
+
+
+class AsCompleted(Iterator[J], AsyncIterator[J]):
+    """The iterator that ``as_completed`` returns. An error or a cancellation during a poll loses no job."""
+
+    def __init__(self, jobs: Iterable[J], timeout_s: float) -> None:
+        self._pending = dict(enumerate(jobs))  # by position, because a handle can be listed twice
+        for job in self._pending.values():
+            if kept_for_ms(job.function) is None:
+                raise JobNotFound(f"the result of {job} is not kept; {KEEP_HINT}")
+        self._total = len(self._pending)
+        self._ended: list[int] = []
+        self._deadline = SYSTEM_CLOCK.monotonic() + timeout_s
+        self._next_poll_at = -inf
+        self._has_response = False
+        self._polls = self._plan_polls()
+
+    def __len__(self) -> int:
+        return self._total
+
+    def __next__(self) -> J:
+        while self._pending and not self._ended:
+            app, jobs = self._next_poll()
+            self._ended = bridge_of(app.client).run(partial(self._poll, jobs))
+        if not self._ended:
+            raise StopIteration
+        return self._pending.pop(self._ended.pop(0))
+
+    async def __anext__(self) -> J:
+        while self._pending and not self._ended:
+            app, jobs = self._next_poll()
+            self._ended = await bridge_of(app.client).arun(partial(self._poll, jobs))
+        if not self._ended:
+            raise StopAsyncIteration
+        return next(self)
+
+    def _next_poll(self) -> tuple[JobApp, dict[int, J]]:
+        if poll := next(self._polls, None):
+            return poll
+        job, left = next(iter(self._pending.values())), len(self._pending)
+        test = app_state(job.function.app).in_memory
+        hint = "; in a test, call InMemoryApp.advance()" if test and not test.inline_runner else ""
+        raise TimeoutError(f"{left} of {self._total} jobs have not ended yet, such as {job}{hint}")
+
+    def _plan_polls(self) -> Iterator[tuple[JobApp, dict[int, J]]]:
+        """Yield the jobs for each poll, pass after pass, until the time is up."""
+        apps = dict.fromkeys(job.function.app for job in self._pending.values())
+        tests = [test for app in apps if (test := app_state(app).in_memory)]
+        last_end_at = now = SYSTEM_CLOCK.monotonic()
+        while True:
+            began_at = now
+            for app in apps:
+                jobs = [(at, job) for at, job in self._pending.items() if job.function.app is app]
+                for start in range(0, len(jobs), JOBS_PER_POLL):
+                    yield app, (polled := dict(jobs[start : start + JOBS_PER_POLL]))
+                    now, left = SYSTEM_CLOCK.monotonic(), len(polled.keys() & self._pending.keys())
+                    last_end_at = now if left < len(polled) else last_end_at
+                    pause_s = max(MIN_PAUSE_S, left / MAX_READS_PER_S, (now - last_end_at) / 4)
+                    self._next_poll_at = now + min(pause_s, MAX_PAUSE_S)
+            is_stalled_test = any(began_at - last_end_at > test.max_wait_s for test in tests)
+            if began_at >= self._deadline or is_stalled_test:
+                return
+
+    async def _poll(self, jobs: dict[int, J], client: AsyncClient) -> list[int]:
+        """Return the positions of those jobs that have ended."""
+        await SYSTEM_CLOCK.sleep_until(min(self._next_poll_at, self._deadline))
+        ids, ended = {ref_of(job).id for job in jobs.values()}, []
+        try:
+            tasks = {
+                it.id: it for it in await client.tasks(id=ids, limit=len(ids), omit_values=True)
+            }
+            ended = [at for at, job in jobs.items() if await _has_ended(client, job, tasks)]
+        except RaftqError as error:
+            if not (error.retryable and self._has_response):
+                raise
+            if SYSTEM_CLOCK.monotonic() >= self._deadline:
+                raise TimeoutError(f"the state of the jobs is unknown: {error}") from error
+        self._has_response = True
+        return ended
+
+
+async def _has_ended(client: AsyncClient, job: Job[Any], tasks: dict[str, Task]) -> bool:
+    ref, queue = ref_of(job), job.function.queue
+    task = tasks.get(ref.id)
+    if ref.is_by_key and (task is None or task.queue != queue or task.cancelled):
+        task = await ref.look_up(client)  # another job may have the key by now
+    if task is None or task.queue not in queues_of(queue):
+        ref.check_is_sent()
+        raise JobNotFound(f"there is no {job}: it is no longer kept, or was never enqueued")
+    has_ended = task.queue != queue or bool(task.cancelled)
+    check_may_wait(job, is_decided=has_ended)
+    return has_ended
