@@ -141,7 +141,9 @@ async def test_problems_name_pool_without_worker(app, client, other, clock, embe
         (problem,) = await client.problems()
         assert problem.what == "No worker of the pool gpu is polling /shop/embed"
         assert problem.do == "start one: raftq work MODULE --pool gpu"
-        assert (await client.reason(job.id)).do == problem.do
+        reason = await client.reason(job.id)
+        assert reason.do == problem.do
+        assert reason.text.endswith("(one that is still loading does not poll yet)")
         async with serving(app.worker(client=other, pools=["gpu"])):
             await clock.advance(0)
             assert await client.problems() == []

@@ -363,16 +363,16 @@ async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> 
     name = queue.name
     workers = [worker for _, worker in service.workers()]
     unserved = await unserved_queues(service, [queue], workers, now_ms)
+    text = f"no worker{of_pool(queue)} is polling {name}"
+    text += " (one that is still loading does not poll yet)" if queue.pool else ""
     if queue in unserved:
         last = unserved[queue]
         ended = f"the last one ended {format_duration(now_ms - seen_at(last))} ago: {last.name}"
-        text = f"no worker{of_pool(queue)} is polling {name}; {ended}"
-        return Reason(code="no_worker", text=text, do=restart_advice(last.name))
+        return Reason(code="no_worker", text=f"{text}; {ended}", do=restart_advice(last.name))
     has_live_worker = any(name in worker.queues and not worker.ended_at for worker in workers)
     if not queue.claimed and not has_live_worker:
         # The queue has never had a worker, or its last one ended too recently for the queue to count as unserved.
         do = "start a worker for it with raftq work, unless these are external jobs"
-        text = f"no worker{of_pool(queue)} is polling {name}"
         return Reason(code="no_worker", text=text, do=pool_advice(queue) if queue.pool else do)
     do = "start more workers, or raise their --concurrency"
     if not queue.claimed:
