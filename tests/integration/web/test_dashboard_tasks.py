@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 from tests.support.apps.web_shop import Shop
 from tests.support.auth.tokens import secret_of
 
-from raftq import Insert
+from raftq import App, Insert
 from raftq.wire.names import SQS_PREFIX
 
 
@@ -216,3 +216,24 @@ def test_search_opens_a_task_whose_id_the_node_has_generated(shop: Shop) -> None
     page.get_by_role("dialog").get_by_role("combobox").fill(task.id)
     page.keyboard.press("Enter")
     page.wait_for_url(f"**/task.html?id={task.id}")
+
+
+@pytest.mark.weekly
+def test_pages_show_vector_on_one_line_and_pool_of_idle_worker(shop: Shop) -> None:
+    app = App("/search", shop.client)
+
+    @app.job(pool="gpu", keep="1h")
+    def embed(texts: list[str]) -> list[list[float]]:
+        return [[0.5, -1e-7, 3.25] for _ in texts]
+
+    with shop.worker(app, pools=["gpu"]):
+        job = embed.enqueue(["[\n1,\n2\n]"])
+        job.result()
+        page = shop.open("workers.html")
+        expect(page.get_by_role("row").filter(has_text=embed.queue)).to_contain_text("pool gpu, ")
+    page = shop.open(f"task.html?id={job.id}")
+    expect(page.locator(".call")).to_have_count(2)
+    result, arguments = page.locator(".call").all_inner_texts()
+    assert result == "[\n    [0.5, -1e-7, 3.25]\n]"
+    assert r'"[\n1,\n2\n]"' in arguments
+    assert shop.errors == []

@@ -5,7 +5,7 @@ import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Literal
+from typing import Any, Literal
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect
 
@@ -67,14 +67,14 @@ class Shop:
         return [error for error in errors if "status of 404" not in error]
 
     @contextmanager
-    def worker(self, app: App) -> Iterator[None]:
+    def worker(self, app: App, **options: Any) -> Iterator[None]:
         """Run an app's worker in another thread."""
         loop, stop = asyncio.new_event_loop(), asyncio.Event()
 
         async def serve() -> None:
             credentials = Credentials(token=secret_of("ada"))
             async with AsyncClient(self.node.text_url, credentials=credentials) as client:
-                running = app.worker(client=client, concurrency=4)
+                running = app.worker(client=client, concurrency=4, **options)
                 served = asyncio.create_task(running.serve())
                 await stop.wait()
                 running.stop()

@@ -7,6 +7,10 @@ export const rate = (n) => (n >= 10 || n === 0 ? exact(Math.round(n)) : n.toFixe
 export const tasks = (n) => `${exact(n)} ${n === 1 ? 'task' : 'tasks'}`
 export const waiting = (n) => `${tasks(n)} waiting`
 
+// Indented JSON, with each list of numbers on one line. No string can match, because its line breaks are escaped.
+export const indentedJson = (value, indent) => JSON.stringify(value, null, indent)
+  .replace(/\[\n([-+.\deE,\s]+)\]/g, (_, numbers) => `[${numbers.trim().replace(/\s+/g, ' ')}]`)
+
 export function size(bytes) {
   const [unit, of] = [['GB', 1e9], ['MB', 1e6], ['kB', 1e3]].find(([, least]) => bytes >= least) ?? ['bytes', 1]
   return `${rate(bytes / of)} ${unit}`

@@ -1,6 +1,6 @@
 // <rq-workflow-timeline>: a row for each step, wait and map, on one time axis. A row opens to show its values.
 import { html, render } from './html.js'
-import { argumentsOf, clock, dayOf, exact, formatDuration, formatElapsed, formatTime, placeOf } from './format.js'
+import { argumentsOf, clock, dayOf, exact, formatDuration, formatElapsed, formatTime, indentedJson, placeOf } from './format.js'
 import { icon, state } from './icons.js'
 import { details } from './components.js'
 import { parse } from './api.js'
@@ -98,7 +98,7 @@ const code = (text) => text && html`<pre tabindex="0">${text.slice(0, MAX_VALUE)
 function argumentList(text) {
   try {
     return argumentsOf(parse(text))
-      ?.map(([name, value]) => `${/^\d+$/.test(name) ? '' : `${name}=`}${JSON.stringify(value, null, 2)}`).join(',\n') ?? text
+      ?.map(([name, value]) => `${/^\d+$/.test(name) ? '' : `${name}=`}${indentedJson(value, 2)}`).join(',\n') ?? text
   } catch {
     return text // the history has truncated it
   }

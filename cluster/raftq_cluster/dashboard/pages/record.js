@@ -1,6 +1,6 @@
 // One record of the job history: its outcome, arguments, steps, signals and attempts.
 import { html } from '../lib/html.js'
-import { exact, formatElapsed, formatTime, parseError, shellQuote, placeOf } from '../lib/format.js'
+import { exact, formatElapsed, formatTime, indentedJson, parseError, shellQuote, placeOf } from '../lib/format.js'
 import { queue as queueName, state } from '../lib/icons.js'
 import { button, details, pageHeader, section, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
@@ -21,7 +21,7 @@ const MAX_RECORDS = 20 // of one id
 const MARKS = { retried: 'warning', expired: 'gone', released: 'scheduled' }
 
 const asText = (text = '') => text // the values of steps and signals are JSON text
-const json = (value) => html`<pre class="call" tabindex="0">${JSON.stringify(value, null, 4)}</pre>`
+const json = (value) => html`<pre class="call" tabindex="0">${indentedJson(value, 4)}</pre>`
 
 // A truncated field is the start of its JSON text.
 function contents(title, record, name) {

@@ -1,7 +1,8 @@
 // Task: state, error, arguments, history and actions.
 import { html } from '../lib/html.js'
 import {
-  ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, line, parseError, shellQuote, valuePreview, placeOf,
+  ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, indentedJson, line, parseError, shellQuote,
+  valuePreview, placeOf,
 } from '../lib/format.js'
 import { icon, state as mark } from '../lib/icons.js'
 import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
@@ -38,9 +39,9 @@ const breadcrumbOf = (base, state) => html`
 const titleOf = (name, id) => html`${name} <span class="id">${id}</span>`
 
 const MAX_SHOWN_BYTES = 2 ** 20 // of a larger value, the page shows the size and the beginning
-const indented = (value) => JSON.stringify(value, null, 4).replaceAll('\n', '\n    ')
+const indented = (value) => indentedJson(value, 4).replaceAll('\n', '\n    ')
 
-const jsonOf = (value, indent) => (value === null || value === undefined ? '' : JSON.stringify(value, null, indent))
+const jsonOf = (value, indent) => (value === null || value === undefined ? '' : indentedJson(value, indent))
 
 const errorSection = (task, similar, isRaw) => {
   const { type, message, traceback } = parseError(task.err)
@@ -66,14 +67,14 @@ function valueSection(task, name) {
   const named = task.value === undefined ? null : argumentsOf(task.value)
   const called = celeryCall(task.value)
   if (called) return section('Arguments', '', html`<pre class="call" tabindex="0">${name}(${called.args})</pre>`)
-  const plain = () => (task.value === undefined ? valuePreview(task) : JSON.stringify(task.value, null, 4))
+  const plain = () => (task.value === undefined ? valuePreview(task) : indentedJson(task.value, 4))
   return section(named ? 'Arguments' : 'Value', '', html`
     <pre class="call" tabindex="0">${named ? call(name, named) : plain()}</pre>`)
 }
 
 const resultSection = (task) => section('Result', `retained until ${formatTime(task.at, now())}`, html`
   <pre class="call" tabindex="0">${task.value_size ? `Arguments and result together are too large to show: raftq get ${task.id}`
-    : JSON.stringify(task.result?.value ?? null, null, 4)}</pre>`)
+    : indentedJson(task.result?.value ?? null, 4)}</pre>`)
 
 // If some dependents are not shown, the command lists them all.
 function dependencySection(data) {

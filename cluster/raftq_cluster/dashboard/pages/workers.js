@@ -4,7 +4,8 @@ import { ago, exact, formatDuration, tasks, parseWorker, placeOf } from '../lib/
 import { icon } from '../lib/icons.js'
 import { empty, pageHeader, section, table } from '../lib/components.js'
 import { read } from '../lib/api.js'
-import { isServed, now, queues, workers } from '../lib/cluster.js'
+import { cached, isServed, missing, now, queues, workers } from '../lib/cluster.js'
+import { appOf } from '../lib/model.js'
 import { follow } from '../lib/events.js'
 import { queuePage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
@@ -13,6 +14,7 @@ const MAX_QUEUES = 50
 const MAX_LISTED = 1000 // tasks of a queue
 const MAX_ROWS = 50
 const MAX_SHOWN = 3
+const POOLS_MS = 10_000
 const RECENT_MS = 600_000
 const IDLE_MS = 65_000 // an idle worker polls every minute
 
@@ -24,18 +26,26 @@ const job = (task) => html`
   <li><a class="id" href="${taskPage(task.id)}">${task.id}</a> <span>${task.queue.split('/').at(-1)}</span>
     ${task.claimed_at && html`<span class="note">running for ${formatDuration(now() - task.claimed_at)}</span>`}</li>`
 
-function workerName(name, node) {
+// The pool of each function, from the records that workers store: the counts of an empty queue do not have it.
+const poolsByQueue = cached(async () => {
+  const apps = new Set((await workers()).flatMap(({ queues: names, ended_at: end }) => (end ? [] : names.map(appOf))))
+  const namespaces = [...apps].map((app) => `${app}/raftq-functions`).filter((it) => !missing(`read:${it}`)).slice(0, MAX_QUEUES)
+  const found = await Promise.all(namespaces.map((namespace) => read('/v1/docs', { namespace, limit: MAX_LISTED })))
+  return new Map(found.flatMap(({ docs }) => docs).map((doc) => [`${appOf(doc.namespace)}/${doc.key}`, doc.value?.pool]))
+}, POOLS_MS)
+
+function workerName(name, node, pools = []) {
   const { host, process, release } = parseWorker(name)
-  const more = [release && `release ${release}`, process && `pid ${process}`, node && `via ${node}`]
+  const more = [pools.length && `pool ${pools.join(' and ')}`, release && `release ${release}`, process && `pid ${process}`, node && `via ${node}`]
   return html`<b title="${name}">${host}</b> <span class="note">${more.filter(Boolean).join(', ')}</span>`
 }
 
-const row = ({ name, node, claimed, lost, from }) => {
+const row = ({ name, node, claimed, lost, from, pools }) => {
   const mark = lost.length ? 'warning' : claimed.length ? 'running' : 'waiting'
   return html`
     <tr>
       <td class="name">
-        <span class="state ${mark}">${icon(mark)}<span>${workerName(name, node)}</span></span>
+        <span class="state ${mark}">${icon(mark)}<span>${workerName(name, node, pools)}</span></span>
       </td>
       <td class="n slots ${!claimed.length && 'none'}">${exact(claimed.length)}</td>
       <td class="fill current-tasks">
@@ -79,10 +89,11 @@ class Workers extends Page {
     const list = await queues()
     const busy = list.filter(({ running }) => running).sort((a, b) => b.running - a.running).slice(0, MAX_QUEUES)
     const query = { state: 'claimed', limit: MAX_LISTED, omit_values: true }
-    const [found, expired, known] = await Promise.all([
+    const [found, expired, known, pools] = await Promise.all([
       Promise.all(busy.map(({ name }) => read('/v1/tasks', { queue: name, ...query }))),
       this.recentlyExpired(),
       workers(),
+      poolsByQueue(),
     ])
     const longestFirst = found.flatMap((response) => response.tasks)
       .sort((a, b) => (a.claimed_at ?? now()) - (b.claimed_at ?? now()))
@@ -95,6 +106,7 @@ class Workers extends Page {
     const all = [...new Set([...lost.keys(), ...claimed.keys(), ...waiting])].filter((name) => !isGone(name)).map((name) => ({
       name,
       node: byName.get(name)?.node,
+      pools: [...new Set(byName.get(name)?.queues.map((queue) => pools.get(queue)))].filter(Boolean),
       claimed: claimed.get(name) ?? [],
       lost: lost.get(name) ?? [],
       from: byName.get(name)?.queues ?? [...new Set(claimed.get(name)?.map(({ queue }) => queue))],
