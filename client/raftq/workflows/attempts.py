@@ -175,8 +175,8 @@ class Attempt:
         self._interruption: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
         self._loop = environment.services.threads.loop
-        self.work = self._loop.create_task(self._run())
-        self.work.add_done_callback(self._on_work_done)
+        self._work: asyncio.Task[wire.Event] | None = self._loop.create_task(self._run())
+        self._work.add_done_callback(self._on_work_done)
         self._deadlines = None
         err = environment.context.task.err
         if err.startswith(NO_ROOM) and name_of_attempt(command) in err:  # it has already run
@@ -203,14 +203,14 @@ class Attempt:
         self._end(self._event_for(self._interruption))
 
     def _interrupt(self, reason: BaseException) -> None:
-        if self._interruption is not None or self.work.done():
+        if self._interruption is not None or self._work is None or self._work.done():
             return
         self._interruption, self._threads.is_interrupted = reason, True
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(STUCK_S, self._report_blocked)
         if self._call is None:
-            self.work.cancel()
+            self._work.cancel()
         else:
             self._call.interrupt(reason)
 
@@ -221,6 +221,8 @@ class Attempt:
         services.notify()
 
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
+        # Its context refers to this attempt, so the step's values would wait for the garbage collector.
+        self._work = None
         is_unstarted = work.cancelled()  # because ``_run`` catches everything
         self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
 
@@ -395,8 +397,8 @@ class Attempt:
         if not isawaitable(result):
             return result
         awaitable: Awaitable[Any] = result  # such as from ``lambda: fetch(url)``
-        if self._interruption is not None:
-            self.work.cancel()
+        if self._interruption is not None and self._work is not None:
+            self._work.cancel()
         return await awaitable
 
     def _is_final(self, error: BaseException) -> bool:
