@@ -108,7 +108,7 @@ HANDLE_EQUIVALENTS: Final = _split_keys(
 APP_EQUIVALENTS: Final = _split_keys(
     {
         "task actor shared_task": "job",
-        "send_task enqueue": "FUNCTION.enqueue(…)",
+        "send_task enqueue": "FUNCTION.enqueue(…); without its code, declare a stub with @app.job(external=True)",
         "periodic_task add_periodic_task scheduled_job": "@app.job(schedule=…)",
         "autodiscover_tasks worker_main start": "the command raftq work MODULE, which finds the jobs of a package",
         "AsyncResult fetch_job get_result": "find(ID)",

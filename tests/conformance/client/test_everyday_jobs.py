@@ -73,6 +73,15 @@ async def test_enqueue_of_many_jobs_runs_them_all() -> None:
     await until(lambda: len(told) == 300)
 
 
+async def test_as_completed_yields_failed_job_but_waits_for_retry(cluster: Cluster) -> None:
+    job, refused = await hotel.charge.aenqueue("visa"), await hotel.charge.aenqueue("stolen")
+    await is_in(job, "retrying")
+    ended = raftq.as_completed([job, refused])
+    assert await anext(ended) is refused
+    await cluster.pass_time(300_000)
+    assert [await it.aresult() async for it in ended] == ["paid with visa"]
+
+
 async def test_failing_job_is_retried_and_requeued(cluster: Cluster) -> None:
     job, refused = await hotel.charge.aenqueue("visa"), await hotel.charge.aenqueue("stolen")
     with pytest.raises(JobFailed, match="does not know this card"):
