@@ -25,7 +25,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Final, TypeAlias
 from weakref import WeakValueDictionary
 
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -313,24 +313,28 @@ class RaftqBackend(BaseTaskBackend):
         """Run a task. This is the job's function, so the names of its parameters are stored in each job."""
         if iscoroutinefunction(task.load().func):
             if inline_runner(self.app) is None:
-                return run_in_worker_loop(self._arun(task, args, kwargs))
+                return run_in_worker_loop(self._arun_with_own_connections((task, args, kwargs)))
             # Django then sends the task's ORM calls to this thread, which holds the transaction of the ``TestCase``.
-            return async_to_sync(self._arun)(task, args, kwargs)
+            return async_to_sync(self._arun)((task, args, kwargs))
         result = self._start_run((task, args, kwargs))
         try:
             return self._succeed(result, result.task.func(*_positional_args(result), **kwargs))
         finally:
             close_old_connections()
 
-    async def _arun(self, task: TaskReference, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        """Run an ``async def`` task in the worker's event loop."""
-        result = await sync_to_async(self._start_run)((task, args, kwargs))
-        try:
-            return self._succeed(
-                result, await result.task.func(*_positional_args(result), **kwargs)
-            )
-        finally:
-            await sync_to_async(close_old_connections)()
+    async def _arun_with_own_connections(self, job_args: _Arguments) -> Any:
+        """Give a task its own thread for ORM calls, as Django does for an ASGI request. Connections belong to a thread."""
+        async with ThreadSensitiveContext():
+            try:
+                return await self._arun(job_args)
+            finally:
+                await sync_to_async(connections.close_all)()
+
+    async def _arun(self, job_args: _Arguments) -> Any:
+        """Run an ``async def`` task."""
+        result = await sync_to_async(self._start_run)(job_args)
+        returned = await result.task.func(*_positional_args(result), **result.kwargs)
+        return self._succeed(result, returned)
 
     def _start_run(self, job_args: _Arguments) -> TaskResult:
         """Record this run in the job's header, and send ``task_started``."""

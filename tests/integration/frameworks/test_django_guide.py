@@ -8,6 +8,8 @@ from pathlib import Path
 
 import django
 import pytest
+from psycopg.conninfo import conninfo_to_dict
+from tests.support.postgres.server import shared_server
 from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment
 
 import raftq
@@ -49,6 +51,45 @@ assert Client().post("/orders", {"email": "ada@example.org"}).status_code == 201
 from orders import jobs
 jobs.confirm.enqueue(1)
 """
+# Two tasks and two jobs each select a tenant on their connection, as django-tenants does, and read it when all four have.
+TENANTS = """
+import asyncio
+from asgiref.sync import sync_to_async
+from django.db import connection
+from orders.jobs import jobs
+from orders.tasks import task
+
+everyone = asyncio.Barrier(4)
+opened = []
+
+def query(sql, *parameters):
+    with connection.cursor() as cursor:
+        opened.append(connection.connection)
+        return cursor.execute(sql, parameters).fetchone()[0]
+
+async def read_back(name: str) -> str:
+    await sync_to_async(query)("select set_config('shop.tenant', %s, false)", name)
+    await everyone.wait()
+    return await sync_to_async(query)("select current_setting('shop.tenant')")
+
+job = jobs.job(keep="1h", attempts=1)(read_back)
+read_back = task(read_back)
+
+@jobs.job(keep="1h")
+def count_open() -> int:
+    return sum(not it.closed for it in opened)
+"""
+READ_TENANTS = """
+import shop.worker, raftq
+from orders import tenants
+tasks = [tenants.read_back.enqueue(name) for name in "ab"]
+jobs = [tenants.job.enqueue(name) for name in "cd"]
+assert raftq.Client().wait_empty("/django/default/default", "/site/read_back", timeout="1m")
+for it in tasks:
+    it.refresh()
+assert [it.return_value for it in tasks] + [it.result() for it in jobs] == [*"abcd"]
+assert tenants.count_open.enqueue().result() == 0
+"""
 
 
 @pytest.fixture
@@ -79,7 +120,7 @@ def run(project: Path, *arguments: str, **variables: str) -> None:
 
 
 def test_django_guide_tests_pass(project: Path) -> None:
-    assert len(FILES) == 6
+    assert len(FILES) == 7
     run(project, "-m", "django", "test", "orders")
 
 
@@ -97,3 +138,21 @@ def test_django_guide_worker_sends_order_mails(project: Path) -> None:
     # Django can write two mails of the same second into one file.
     mails = "".join(file.read_text() for file in (project / "mails").iterdir())
     assert re.findall(r"^To: (.*)$", mails, re.MULTILINE) == ["ada@example.org"] * 2
+
+
+def test_async_tasks_and_jobs_have_own_postgres_connections_and_close_them(project: Path) -> None:
+    server = conninfo_to_dict(shared_server().dsn)
+    database = {it.upper(): server.get(it, "") for it in ("user", "password", "host", "port")}
+    database |= {"ENGINE": "django.db.backends.postgresql", "NAME": server["dbname"]}
+    with (project / "shop/settings.py").open("a") as file:
+        file.write(f"DATABASES = {{'default': {database | {'CONN_MAX_AGE': 600}}}}\n")
+    (project / "orders/tenants.py").write_text(TENANTS)
+    with NodeProcess(project / "node", "--backend", "memory") as node:
+        nodes = {"RAFTQ_URL": node.text_url}
+        modules = ["raftq.django", "shop.worker", "orders.tenants"]
+        command = [sys.executable, "-m", "raftq.cli", "work", *modules, "--concurrency", "4"]
+        with subprocess.Popen(command, cwd=project, env=environment(project) | nodes) as worker:
+            try:
+                run(project, "-c", READ_TENANTS, **nodes)
+            finally:
+                worker.kill()
