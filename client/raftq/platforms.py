@@ -10,6 +10,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 
 IS_POSIX: Final = hasattr(os, "fork")
@@ -94,6 +95,13 @@ def has_exited(pid: int) -> bool:
         return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:  # macOS can say so of a zombie
         return True
+
+
+def is_thread_running(native_id: int) -> bool:
+    """Return whether a thread of any process uses a CPU, or waits for one. Always False on macOS."""
+    with suppress(OSError):
+        return b"State:\tR" in Path(f"/proc/{native_id}/status").read_bytes()
+    return False
 
 
 def exited_child() -> int | None:

@@ -92,7 +92,6 @@ class SupervisedWorker:
         on_start = control.on_start
 
         async def before_claims(client: AsyncClient) -> None:
-            self._deadlines.set_claimant(client.claimant)
             if death := self._deadlines.take_death():
                 await report_death(worker, death)
             if on_start is not None:

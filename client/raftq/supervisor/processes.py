@@ -3,8 +3,10 @@
 If the supervisor itself is killed, :mod:`raftq.supervisor.orphan_guard` kills the worker.
 """
 
+import asyncio
 import os
 import signal
+import threading
 import time
 from collections.abc import Container, Mapping
 from contextlib import suppress
@@ -13,6 +15,7 @@ from typing import Final
 
 from raftq.platforms import exited_child, has_exited, memory_file, parents
 from raftq.supervisor import orphan_guard
+from raftq.supervisor.busy_leases import renew_and_rest
 from raftq.worker.deadlines import SIZE_BYTES, Deadlines
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
@@ -55,6 +58,7 @@ class WorkerProcess:
         # The guard sends only its SIGKILL, because a worker begins to stop by itself when the pipe breaks.
         orphan_guard.guard(self.pid, send_sigterm=False)
         self._exit_code: int | None = None
+        self._renewal = threading.Thread()
         # Set once the worker has exited: when the processes that it has left behind get SIGKILL.
         self._kill_at: float | None = None
 
@@ -66,6 +70,13 @@ class WorkerProcess:
             return os.read(self._read_end, _READ_BYTES)
         except BlockingIOError:
             return b""
+
+    def renew_leases(self) -> None:
+        """Renew the worker's overdue leases in a thread, unless that has just been done."""
+        if not self._renewal.is_alive():
+            renewing = renew_and_rest(self.pid, self.deadlines)
+            self._renewal = threading.Thread(target=asyncio.run, args=[renewing], daemon=True)
+            self._renewal.start()
 
     def signal(self, number: int) -> None:
         """Send a signal, unless the process has already been reaped."""

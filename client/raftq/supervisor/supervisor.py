@@ -21,6 +21,7 @@ from raftq.supervisor.policy import (
     overrun_grace_s,
 )
 from raftq.worker.deadlines import Deadlines, Death
+from raftq.worker.leases import GIL_ADVICE
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
@@ -54,6 +55,10 @@ class Process(Protocol):
         """Return the heartbeats that have arrived since the last call."""
         ...
 
+    def renew_leases(self) -> None:
+        """Renew the worker's overdue leases, without waiting."""
+        ...
+
     def signal(self, number: int) -> None:
         """Send a signal."""
         ...
@@ -74,6 +79,7 @@ class WatchedWorker:
         self.has_started = False  # true from its first WORKING heartbeat on
         self.is_draining = False  # true once it drains, or was told to stop
         self.is_set_aside = False
+        self.is_busy = False  # see ``Deadlines.is_busy``
         # See ``Deadlines.overdue``; after an abort, the reasons for it.
         self.overruns: set[bytes] = set()
         self._was_aborted = False
@@ -98,11 +104,16 @@ class WatchedWorker:
             return code
         if self._escalation.mode < StopMode.ABORT:
             self._check_deadlines(now, is_frozen=not beats)
+        self.is_busy = not beats and self.process.deadlines.is_busy(now)
+        if self.is_busy:
+            self.process.deadlines.was_busy = True
+            self.process.renew_leases()
         is_frozen = self._heartbeat_timer.check(
-            now, has_heartbeat=bool(beats), has_started=self.has_started
+            now, has_heartbeat=bool(beats) or self.is_busy, has_started=self.has_started
         )
         if is_frozen and self._escalation.mode < StopMode.ABORT:
-            self._abort(f"frozen: no heartbeat for {self._heartbeat_timer.seconds:.0f} s", now)
+            silent_s = self._heartbeat_timer.seconds
+            self._abort(f"frozen: no heartbeat for {silent_s:.0f} s. {GIL_ADVICE}", now)
         self._send_due_signals(now)
         return None
 
@@ -266,7 +277,7 @@ class Supervisor:
             slot.limit_set_aside(now)
         # A worker that has started reports a death sooner than one that still imports its code.
         for worker in sorted(self.workers, key=lambda it: not it.has_started):
-            if not (worker.is_draining or worker.overruns):
+            if not (worker.is_draining or worker.is_busy or worker.overruns):
                 worker.process.deadlines.give_death(self._deaths)
 
     def stop(self, mode: StopMode, now: float) -> None:

@@ -5,12 +5,14 @@ Each function with a timeout therefore has a row in memory that the supervisor s
 while it executes, and so do the tasks that it creates. That tells the function that blocks the loop from its neighbours.
 
 Each claimed task has a row too, which outlives the worker. The supervisor passes the rows of a dead worker to another
-one, which knows the retry policies. If there is none, the leases expire.
+one, which knows the retry policies. If there is none, the leases expire. With the rows and the ``Login``, the supervisor
+renews the leases of a worker whose GIL is held.
 """
 
 import asyncio
 import mmap
 import struct
+import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -21,17 +23,18 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import msgpack
 
 from raftq.model.tasks import Task
+from raftq.platforms import is_thread_running
+from raftq.transport.credentials import Credentials
 
 # Four for each task of the largest worker; further functions and claims are not watched.
 MAX_ROWS: Final = 4_096
-# The monotonic deadline or 0, whether it is in a thread, and its ``Limit``.
-_ROW: Final = struct.Struct("d?247p")
+# The monotonic deadline or 0, its thread's id, whether that is not the event loop's, and its ``Limit``.
+_ROW: Final = struct.Struct("dq?239p")
 _CLAIM_ROW: Final = struct.Struct("?65pqqq")  # a ``Claim``; a free row has no id
-_CLAIMANT: Final = struct.Struct("257p")
-# Before the rows are a header of 32-bit numbers, the worker's claimant, and the ``Death`` of another worker.
-_EXECUTING, _DEATH_BYTES, _IS_CROWDED = range(3)
-_CLAIMANT_AT: Final = 16
-_DEATH_AT: Final = _CLAIMANT_AT + _CLAIMANT.size
+# Before the rows are a header of 32-bit numbers, the worker's ``Login``, and the ``Death`` of another worker.
+_EXECUTING, _DEATH_BYTES, _IS_CROWDED, _LOGIN_BYTES, _WAS_BUSY = range(5)
+_LOGIN_AT: Final = 20
+_DEATH_AT: Final = 2**17
 _CLAIMS_AT: Final = _DEATH_AT + 2 * MAX_ROWS * _ROW.size
 _ROWS_AT: Final = _CLAIMS_AT + MAX_ROWS * _CLAIM_ROW.size
 SIZE_BYTES: Final = _ROWS_AT + MAX_ROWS * _ROW.size
@@ -61,6 +64,15 @@ class Claim(NamedTuple):
         return (task.created, task.claims, task.claimant) == (self.created, self.claims, claimant)
 
 
+class Login(NamedTuple):
+    """How a worker claims. Without ``urls``, its supervisor cannot renew its leases."""
+
+    claimant: str = ""
+    lease_s: float = 0
+    urls: tuple[str, ...] = ()
+    credentials: Credentials | None = None
+
+
 class Death(NamedTuple):
     """What a dead worker has left: its claims, and the timeouts that it was too blocked to enforce."""
 
@@ -83,7 +95,7 @@ class Deadlines:
 
     def __init__(self, descriptor: int = -1) -> None:
         self._memory = memoryview(mmap.mmap(descriptor, SIZE_BYTES))
-        self._header = self._memory[:_CLAIMANT_AT].cast("I")
+        self._header = self._memory[:_LOGIN_AT].cast("I")
         self._free_rows = list(range(MAX_ROWS - 1, 0, -1))
         self._free_claim_rows = self._free_rows.copy()
 
@@ -96,24 +108,53 @@ class Deadlines:
     def is_crowded(self, value: bool) -> None:
         self._header[_IS_CROWDED] = value
 
+    @property
+    def was_busy(self) -> bool:
+        """Whether the supervisor has found the worker busy since the worker last reset this."""
+        return bool(self._header[_WAS_BUSY])
+
+    @was_busy.setter
+    def was_busy(self, value: bool) -> None:
+        self._header[_WAS_BUSY] = value
+
     def is_executing(self) -> bool:
         """Return whether the event loop is executing a function that has a deadline."""
         return bool(self._header[_EXECUTING])
 
+    def is_busy(self, now: float) -> bool:
+        """Return whether a silent worker keeps its leases, because a ``def`` within its timeout may hold the GIL."""
+        rows = _ROW.iter_unpack(self._memory[_ROWS_AT:]) if self.login.urls else ()
+        return any(in_thread and now <= deadline for deadline, _, in_thread, _ in rows)
+
     def overdue(self, now: float, *, is_frozen: bool) -> set[bytes]:
         """Return the encoded limits of the functions that are past their deadlines, and may block the whole worker.
 
-        That is the one on the event loop. Otherwise, in a frozen worker, any in a thread may be holding the GIL.
+        That is the one on the event loop. Otherwise, in a frozen worker, any in a thread may be holding the GIL. But
+        in a busy worker, one that does not use the CPU may only be waiting for the GIL.
         """
         if row := self._header[_EXECUTING]:
-            deadline, _, limit = _ROW.unpack_from(self._memory, _ROWS_AT + row * _ROW.size)
-            return {limit} if 0 < deadline < now else set()
-        rows = _ROW.iter_unpack(self._memory[_ROWS_AT:]) if is_frozen else ()
-        return {limit for deadline, in_thread, limit in rows if in_thread and 0 < deadline < now}
+            rows = [_ROW.unpack_from(self._memory, _ROWS_AT + row * _ROW.size)]
+        else:
+            every_row = _ROW.iter_unpack(self._memory[_ROWS_AT:]) if is_frozen else ()
+            rows = [it for it in every_row if it[2]]
+        is_busy = is_frozen and self.is_busy(now)
+        return {
+            limit
+            for deadline, thread, _, limit in rows
+            if 0 < deadline < now and (not is_busy or is_thread_running(thread))
+        }
 
-    def set_claimant(self, claimant: str) -> None:
-        """Store the name under which this worker claims."""
-        _CLAIMANT.pack_into(self._memory, _CLAIMANT_AT, claimant.encode())
+    @property
+    def login(self) -> Login:
+        """How this worker claims. It is set before the first claim."""
+        data = self._memory[_LOGIN_AT : _LOGIN_AT + self._header[_LOGIN_BYTES]]
+        return msgpack.decode(data, type=Login) if data else Login()
+
+    @login.setter
+    def login(self, login: Login) -> None:
+        data = msgpack.encode(login)
+        self._memory[_LOGIN_AT : _LOGIN_AT + len(data)] = data
+        self._header[_LOGIN_BYTES] = len(data)
 
     def add_claim(self, task: Task) -> int:
         """Store a claim whose handler has not started, and return its row; 0 if all are in use."""
@@ -139,9 +180,8 @@ class Deadlines:
 
     def death(self, cause: str, overruns: set[bytes]) -> Death:
         """Return what this worker has left, after its end. ``overruns`` are from :meth:`overdue`."""
-        claimant = _CLAIMANT.unpack_from(self._memory, _CLAIMANT_AT)[0].decode()
         limits = [msgpack.decode(limit, type=Limit) for limit in overruns]
-        return Death(cause, claimant, self.claims(), limits)
+        return Death(cause, self.login.claimant, self.claims(), limits)
 
     def give_death(self, deaths: list[Death]) -> None:
         """Move the first death from a list to this worker, unless it has yet to take the last one."""
@@ -201,14 +241,13 @@ class Deadlines:
         except IndexError:
             row = 0
         watch, at = _Watch(row), _ROWS_AT + row * _ROW.size
-        _ROW.pack_into(
-            self._memory, at, time.monotonic() + limit.timeout_s, in_thread, msgpack.encode(limit)
-        )
+        deadline, thread = time.monotonic() + limit.timeout_s, threading.get_native_id()
+        _ROW.pack_into(self._memory, at, deadline, thread, in_thread, msgpack.encode(limit))
         try:
             yield watch
         finally:
             watch.row = 0
-            _ROW.pack_into(self._memory, at, 0, False, b"")
+            _ROW.pack_into(self._memory, at, 0, 0, False, b"")
             self._free_rows += [row] if row else []
 
 

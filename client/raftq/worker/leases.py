@@ -78,6 +78,11 @@ _LOSS_REASONS: Final = {
     "forbidden": "denied to the worker's token",
 }
 
+GIL_ADVICE: Final = (
+    "If a function holds the GIL for so long, raise --lease,"
+    " or make it a def job or step with a timeout and use --processes"
+)
+
 MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
 WATCH_S: Final = 0.5  # the interval between reads of the watched tasks
 WRITE_S: Final = 1.0  # the interval between writes of a task's value
@@ -628,9 +633,10 @@ class LeaseRenewer:
     def _mark_lost(self, lease: Lease, reason: str) -> None:
         if lease.end_reason is None:
             task, cause = lease.task, _LOSS_REASONS.get(reason, f"lost ({reason})")
-            _log.warning(
-                "task %s of %s was %s: its handler has to stop", task.id, task.queue, cause
-            )
+            is_late = lease.expires_at < self._clock.monotonic()
+            advice = f". Its lease was not renewed in time. {GIL_ADVICE}" if is_late else ""
+            text = "task %s of %s was %s: its handler has to stop%s"
+            _log.warning(text, task.id, task.queue, cause, advice)
             lease.end("lost")
         elif lease.is_frozen:  # after a shutdown; otherwise its commit would be retried forever
             lease.end_reason = "lost"

@@ -75,6 +75,17 @@ async def on_loop(how: str) -> None:
         await asyncio.gather(on_loop("in a subtask"))
     hang(how)
 
+@app.job(keep="1h", timeout="1h")
+def solve() -> int:
+    with open("runs", "a") as runs:
+        print("solve", file=runs)
+    ctypes.PyDLL(None).sleep(8)  # longer than the lease
+    return os.getpid()
+
+@app.workflow(keep="1h")
+async def solve_in_step(flow) -> int:
+    return await flow.step(solve)
+
 @app.workflow
 async def in_step(flow, how: str) -> None:
     await flow.step(in_thread if how == "gil" else on_loop, how)
@@ -188,6 +199,18 @@ def test_work_reports_death_without_waiting_for_lease(shop: Shop) -> None:
     ):
         shop.enqueue("too_big").result(timeout=PATIENCE_S)
     assert shop.log().count("has died") == 2
+
+
+def test_work_keeps_leases_while_step_holds_gil_within_timeout(shop: Shop) -> None:
+    with shop.work("--processes", "1", "--concurrency", "2", "--lease", "6s"):
+        pid = shop.enqueue("pid").result(timeout=PATIENCE_S)
+        neighbour = shop.enqueue("wait_for", "go")
+        until((shop.folder / "go is awaited").exists)
+        assert shop.enqueue("solve_in_step").result(timeout=PATIENCE_S) == pid
+        (shop.folder / "go").touch()
+        assert neighbour.result(timeout=PATIENCE_S) == "go"
+    assert (shop.folder / "runs").read_text() == "solve\n"
+    assert "holds the GIL of process" in shop.log()
 
 
 def test_work_claims_other_jobs_while_suspect_runs_alone(shop: Shop) -> None:

@@ -18,7 +18,6 @@ CAUSE = "process 7 on box was killed by SIGKILL"
 async def die(worker: Worker, client: AsyncClient, when: Callable[[], object]) -> Death:
     """Run a worker until a condition holds, and return what its supervisor would find if it died then."""
     deadlines = control_of(worker).deadlines = Deadlines()
-    deadlines.set_claimant(client.claimant)
     async with serving(worker):
         await until(when)
         death = deadlines.death(CAUSE, set())

@@ -17,12 +17,13 @@ from tests.support.processes.process_end import pidfd_open
 
 from raftq import App, InvalidRequest, Worker
 from raftq.supervisor import orphan_guard
+from raftq.supervisor.busy_leases import renew_overdue
 from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
 from raftq.supervisor.supervisor import DRAINING, SET_ASIDE, STARTING, WORKING
-from raftq.worker.deadlines import Deadlines, Limit
+from raftq.worker.deadlines import Deadlines, Limit, Login
 from raftq.worker.execution import STUCK_S
 from raftq.worker.worker import control_of
 
@@ -245,7 +246,7 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
     await client.put("q")
     (task,) = await other.claim("q")
     dead, deadlines, held, seen = Deadlines(), Deadlines(), Held(), []
-    dead.set_claimant(other.claimant)
+    dead.login = Login(other.claimant)
     dead.add_claim(task)
     worker, deaths = Worker(client, "q", handler=held), [dead.death("it has died", set())]
 
@@ -262,6 +263,66 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
         supervised.check(worker)
         await until(lambda: held.started)
     assert seen == [not is_running]
+
+
+@pytest.mark.asyncio
+async def test_renew_overdue_renews_only_half_used_leases_of_busy_worker(client, other, clock):
+    deadlines = Deadlines()
+    deadlines.login = Login(client.claimant, 30)
+    assert await renew_overdue(client, deadlines) == 0
+    for id_, lease in (("due", 30), ("fresh", 60), ("lost", 1), ("sibling", 30)):
+        await client.put("q", id=id_)
+        (task,) = await client.claim("q", lease=lease)
+        if id_ != "sibling":
+            deadlines.add_claim(task)
+    clock.jump(16_000)
+    await other.claim("q", lease=5)
+    assert await renew_overdue(client, deadlines) == 1
+    left_ms = {task.id: task.at - clock.time_ms() for task in await client.tasks("q")}
+    assert left_ms == {"due": 30_000, "fresh": 44_000, "lost": 5_000, "sibling": 14_000}
+
+
+@pytest.mark.asyncio
+async def test_worker_does_not_start_task_that_it_lost_before_it_read_its_claim(
+    client, other, clock, monkeypatch
+):
+    deadlines, held, claim = Deadlines(), Held(), client.claim
+    for id_ in ("a", "b"):
+        await client.put("q", id_, id=id_)
+
+    async def claim_while_busy(*queues, **options):
+        monkeypatch.undo()
+        tasks = await claim(*queues, **options)
+        clock.jump(30_000)
+        taken.extend(await other.claim("q"))
+        deadlines.was_busy = True
+        return tasks
+
+    taken, worker = [], Worker(client, "q", handler=held, concurrency=2)
+    control_of(worker).deadlines = deadlines
+    monkeypatch.setattr(client, "claim", claim_while_busy)
+    async with serving(worker):
+        await until(lambda: held.started)
+    assert sorted(task.value for task in held.started + taken) == ["a", "b"]
+
+
+@pytest.mark.asyncio
+async def test_worker_names_gil_only_if_it_has_lost_lease_that_it_did_not_renew(
+    client, clock, caplog
+):
+    held = Held()
+    await client.put("q")
+    async with serving(worker := Worker(client, "q", handler=held)):
+        await until(lambda: held.started)
+        await client.delete(held.started[0])
+        await clock.advance(15_000)
+        await until(lambda: worker.stats.lost)
+        assert "GIL" not in caplog.text
+        await client.put("q")
+        await until(lambda: len(held.started) == 2)
+        await client.delete(held.started[1])
+        clock.jump(31_000)
+        await until(lambda: "holds the GIL for so long, raise --lease" in caplog.text)
 
 
 @pytest.mark.asyncio

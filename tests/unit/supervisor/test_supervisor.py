@@ -2,6 +2,8 @@
 
 import signal
 import socket
+import sys
+import threading
 import time
 from signal import Signals
 from types import SimpleNamespace
@@ -17,7 +19,7 @@ from raftq.supervisor.supervisor import (
     STARTUP_WINDOW_S,
     Supervisor,
 )
-from raftq.worker.deadlines import Deadlines, Limit
+from raftq.worker.deadlines import Deadlines, Limit, Login
 from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
@@ -35,12 +37,16 @@ class Scripted:
         self.beat = beat
         self.code: int | None = None
         self.signals: list[Signals] = []
+        self.renewals = 0
 
     def read_heartbeats(self) -> bytes:
         return self.beat
 
     def poll(self) -> int | None:
         return self.code
+
+    def renew_leases(self) -> None:
+        self.renewals += 1
 
     def signal(self, number: int) -> None:
         self.signals.append(Signals(number))
@@ -383,6 +389,44 @@ def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
     blocked.code = -signal.SIGKILL
     machine.pass_s(1)
     assert [limit.task_id for limit in other.deadlines.take_death().overruns] == blamed
+
+
+@pytest.mark.parametrize(
+    ("urls", "method", "renewals", "aborted_after_s"),
+    [(("raftq://node",), "call_in_thread", 100, 107), ((), "call_in_thread", 0, 31), (("raftq://node",), "call_on_loop", 0, 31)],
+)  # fmt: skip
+def test_supervisor_keeps_leases_of_silent_worker_only_while_def_is_within_timeout(
+    monkeypatch, caplog, urls, method, renewals, aborted_after_s
+) -> None:
+    machine = Machine()
+    monkeypatch.setattr(time, "monotonic", lambda: machine.now)
+    busy, began = machine.started[0], machine.now
+    busy.beat, busy.deadlines.login = b"", Login("me", 30, urls)
+
+    def hold_gil() -> None:
+        while not busy.signals:
+            machine.pass_s(1)
+
+    getattr(busy.deadlines, method)(Limit("t", 1, 100), hold_gil)
+    assert (busy.renewals, machine.now - began) == (renewals, aborted_after_s)
+    assert busy.deadlines.was_busy == bool(renewals)
+    assert ("holds the GIL for so long, raise --lease" in caplog.text) == (not renewals)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows the state of a thread")
+@pytest.mark.parametrize("uses_cpu", [False, True])
+def test_supervisor_blames_overdue_neighbour_of_busy_function_only_if_it_uses_cpu(
+    monkeypatch, uses_cpu
+) -> None:
+    machine = Machine()
+    monkeypatch.setattr(time, "monotonic", lambda: machine.now)
+    busy = machine.started[0]
+    busy.beat, busy.deadlines.login = b"", Login("me", 30, ("raftq://node",))
+    if not uses_cpu:  # this thread does, because it runs the supervisor
+        monkeypatch.setattr(threading, "get_native_id", lambda: 0)
+    call = busy.deadlines.call_in_thread
+    call(Limit("long", 1, 100), call, Limit("short", 1, 1), machine.pass_s, 60)
+    assert bool(busy.signals) == uses_cpu
 
 
 @pytest.mark.parametrize(
