@@ -96,7 +96,10 @@ class WatchedWorker:
     def check(self, now: float) -> int | None:
         """Read the heartbeats and send due signals. Return the exit code, or None while the worker runs."""
         beats = self.process.read_heartbeats()
-        self.has_started = self.has_started or WORKING in beats
+        # Its first task can freeze a worker before that has sent WORKING.
+        self.has_started = (
+            self.has_started or WORKING in beats or bool(self.process.deadlines.claims())
+        )
         self.is_draining = self.is_draining or DRAINING in beats
         self.is_set_aside = self.is_set_aside or SET_ASIDE in beats
         code = self.process.poll()

@@ -134,6 +134,15 @@ def test_supervisor_aborts_then_kills_frozen_worker() -> None:
     assert other.signals == []
 
 
+def test_supervisor_aborts_worker_that_its_first_task_freezes_while_it_seems_to_load() -> None:
+    machine = Machine(beat=STARTING)
+    (frozen,) = machine.started
+    frozen.beat = b""
+    frozen.deadlines.add_claim(TASK)
+    machine.pass_s(HEARTBEAT_TIMEOUT_S + 1)
+    assert frozen.signals == [Signals.SIGABRT]
+
+
 def test_supervisor_does_not_count_own_suspension_toward_heartbeat_timeout() -> None:
     machine = Machine()
     machine.started[0].beat = b""
