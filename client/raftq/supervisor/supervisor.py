@@ -25,6 +25,7 @@ from raftq.worker.leases import GIL_ADVICE
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
+IDLE: Final = WORKING + b"i"  # the same, if it has had no task for longer than --max-idle
 # The heartbeat of a draining worker. It contains WORKING because it also proves that the
 # worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
 DRAINING: Final = WORKING + b"l"
@@ -80,6 +81,7 @@ class WatchedWorker:
         self.is_draining = False  # true once it drains, or was told to stop
         self.is_set_aside = False
         self.is_busy = False  # see ``Deadlines.is_busy``
+        self.is_idle = False
         # See ``Deadlines.overdue``; after an abort, the reasons for it.
         self.overruns: set[bytes] = set()
         self._was_aborted = False
@@ -102,6 +104,7 @@ class WatchedWorker:
         )
         self.is_draining = self.is_draining or DRAINING in beats
         self.is_set_aside = self.is_set_aside or SET_ASIDE in beats
+        self.is_idle = beats.endswith(IDLE)
         code = self.process.poll()
         if code is not None:
             return code
@@ -174,6 +177,12 @@ class Slot:
         self.outdated: WatchedWorker | None = None
         """During a restart, the old worker, which keeps claiming tasks until its successor does."""
         self.restarts = RestartBackoff()
+        self._has_failed_to_start = False  # its last worker has exited before it claimed
+
+    def is_idle(self) -> bool:
+        """Return whether its workers are idle. One that still loads is not, unless the last one has failed to."""
+        started = [worker for worker in self.workers if worker.has_started]
+        return all(worker.is_idle for worker in started) if started else self._has_failed_to_start
 
     def needs_worker(self, now: float, *, may_overlap: bool) -> bool:
         """Return whether a new worker should be started in this slot now. A restart always overlaps."""
@@ -203,6 +212,7 @@ class Slot:
     def plan_successor(self, worker: WatchedWorker, code: int, now: float) -> None:
         """Schedule the replacement of a worker that has exited, and log the exit if it was a failure."""
         has_failed = worker.has_failed(code)
+        self._has_failed_to_start = has_failed and not worker.has_started
         lived_s = now - worker.started_at
         pause_s = self.restarts.record_exit(lived_s, now, has_failed=has_failed)
         if has_failed:
@@ -271,6 +281,10 @@ class Supervisor:
                 if code is not None:
                     self._on_exit(slot, worker, code, now)
             slot.stop_outdated(now)
+        is_idle = any(it.is_idle for it in self.workers) and all(map(Slot.is_idle, self._slots))
+        if is_idle and not self._is_stopping:
+            _log.info("all processes are idle: stopping")
+            self.stop(StopMode.DRAIN, now)
         self._head_start_until = min(self._head_start_until, now + HEAD_START_S)
         is_first_alone = self._working_since is None and now < self._head_start_until
         slots = self._slots[:1] if is_first_alone else self._slots

@@ -22,7 +22,7 @@ from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, SET_ASIDE, STARTING, WORKING
+from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, STARTING, WORKING
 from raftq.worker.deadlines import Deadlines, Limit, Login
 from raftq.worker.execution import STUCK_S
 from raftq.worker.worker import control_of
@@ -118,6 +118,21 @@ async def test_heartbeat_reports_starting_until_resources_are_open(app, client, 
         await until(lambda: worker.stats.done)
         supervised.check(worker)
     assert os.read(pipe[0], 10) == STARTING + WORKING
+
+
+@pytest.mark.asyncio
+async def test_idle_worker_tells_its_supervisor_and_keeps_claiming(client, clock, pipe):
+    held, supervised = Held(), SupervisedWorker(pipe[1])
+    worker = Worker(client, "q", handler=held)
+    control_of(worker).max_idle_s = 2
+    supervised.watch(worker)
+    async with serving(worker):
+        await clock.advance(5_000)
+        supervised.check(worker)
+        await client.put("q")
+        await until(lambda: held.started)
+        supervised.check(worker)
+    assert os.read(pipe[0], 10) == IDLE + WORKING
 
 
 @pytest.fixture

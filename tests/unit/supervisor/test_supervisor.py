@@ -14,6 +14,7 @@ from raftq.supervisor.policy import ABORT_S, RELEASE_S, START_TIMEOUT_S, StopMod
 from raftq.supervisor.signals import SignalledSupervisor, actions
 from raftq.supervisor.supervisor import (
     DRAINING,
+    IDLE,
     MAX_SET_ASIDE,
     SET_ASIDE,
     STARTUP_WINDOW_S,
@@ -302,6 +303,38 @@ def test_supervisor_runs_at_most_two_workers_per_slot() -> None:
     machine.started[0].code = 0
     machine.pass_s(1)
     assert len(machine.started) == 3
+
+
+@pytest.mark.parametrize("beat", [WORKING, IDLE + WORKING, DRAINING, b""])
+def test_supervisor_drains_and_exits_only_when_all_workers_are_idle(beat: bytes) -> None:
+    machine = Machine(concurrency=1)
+    idle, other = machine.started
+    idle.beat, other.beat = IDLE, beat
+    machine.pass_s(5)
+    assert idle.signals == []
+    other.beat = IDLE
+    machine.pass_s(1)
+    assert idle.signals == other.signals == [Signals.SIGUSR1]
+    idle.code = other.code = 0
+    machine.pass_s(1)
+    assert (machine.supervisor.is_stopped, machine.supervisor.exit_code) == (True, 0)
+
+
+def test_idle_supervisor_waits_for_loading_worker_unless_it_fails_to_load() -> None:
+    machine = Machine(beat=STARTING)
+    machine.started[0].beat = IDLE
+    machine.pass_s(5)
+    assert machine.started[0].signals == []
+    machine.started[1].code = 1
+    machine.pass_s(1)
+    assert machine.started[0].signals == [Signals.SIGUSR1]
+
+
+def test_supervisor_is_not_idle_if_no_worker_can_load() -> None:
+    machine = Machine(count=1, beat=STARTING)
+    machine.started[0].code = 1
+    machine.pass_s(2)
+    assert len(machine.started) == 2
 
 
 def test_stop_also_waits_for_draining_workers() -> None:
