@@ -24,7 +24,7 @@ MAX_PAUSE_S: Final = 1.0
 
 
 def as_completed(jobs: Iterable[J], timeout: Duration | None = None) -> "AsCompleted[J]":
-    """Yield each of these jobs or workflows when it has finished, has failed for good, or was cancelled.
+    """Yield each of these jobs or workflows when it has finished, has failed permanently, or was cancelled.
 
     The iterator works with ``for`` and ``async for``, and has a length for tqdm. It yields one handle for each that
     you pass, in no particular order. It polls 256 jobs at a time, at least once a second, and faster while it

@@ -11,6 +11,7 @@ renews the leases of a worker whose GIL is held.
 
 import asyncio
 import mmap
+import os
 import struct
 import threading
 import time
@@ -152,7 +153,7 @@ class Deadlines:
 
     @login.setter
     def login(self, login: Login) -> None:
-        data = msgpack.encode(login)
+        data = msgpack.encode(login, enc_hook=os.fspath)  # a certificate may be a Path
         self._memory[_LOGIN_AT : _LOGIN_AT + len(data)] = data
         self._header[_LOGIN_BYTES] = len(data)
 

@@ -20,6 +20,7 @@ from raftq.supervisor.supervisor import (
     STARTUP_WINDOW_S,
     Supervisor,
 )
+from raftq.transport.credentials import Credentials
 from raftq.worker.deadlines import Deadlines, Limit, Login
 from raftq.worker.signals import SAME_REQUEST_S
 
@@ -492,3 +493,9 @@ def test_supervisor_passes_claims_of_dead_worker_on_until_one_takes_them(code, h
     assert [claim.task_id for claim in death.claims] == [TASK.id]
     machine.pass_s(1)
     assert machine.started[2].deadlines.take_death() is None
+
+
+def test_login_accepts_credentials_with_a_path(tmp_path):
+    deadlines = Deadlines()
+    deadlines.login = Login("me", 30, ("raftqs://node",), Credentials(token="t", ca=tmp_path))
+    assert deadlines.login.credentials == Credentials(token="t", ca=str(tmp_path))
