@@ -482,8 +482,10 @@ def _encode_arguments(
     A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
     decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
     """
-    if (scalars := spec_of(function).arguments.encode_scalars(args, kwargs)) is not None:
-        return scalars, None, {}
+    arguments = spec_of(function).arguments
+    if (scalars := arguments.encode_scalars(args, kwargs)) is not None:
+        metas = arguments.positional_metas(args)
+        return scalars, {META: metas} if metas else None, {}
     parents: dict[str, Job[Any]] = {}  # by id
     hinted: set[str] = set()
 
@@ -501,7 +503,7 @@ def _encode_arguments(
         hinted.add(argument[JOB])
         return parents[argument[JOB]]
 
-    value, header = spec_of(function).arguments.encode(
+    value, header = arguments.encode(
         args, kwargs, encode_hook, decode_hook, is_replayed=in_workflow_body.get()
     )
     if unhinted := parents.keys() - hinted:

@@ -299,5 +299,6 @@ def _without_flow(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def stand_in() -> None: ...
 
-    stand_in.__signature__ = signature.replace(parameters=parameters[1:])  # type: ignore[attr-defined]
+    without_flow = signature.replace(parameters=parameters[1:])
+    vars(stand_in).update(__signature__=without_flow, __stands_for__=function)
     return stand_in

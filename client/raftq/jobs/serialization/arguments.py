@@ -1,7 +1,8 @@
 """Encode a function's arguments as a JSON object by name, and its result as JSON. Decode both by its type hints.
 
 Any program can write and read such an object: ``{"to": "ada@example.org"}``. What JSON cannot express, such as
-the name of a time zone, is in the job's header.
+the name of a time zone, is in the job's header. So is which arguments were given by position, but only for a function
+with a decorator: no other can tell the difference, and a header costs each job memory and time.
 
 Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
 once more at the first use.
@@ -35,6 +36,11 @@ _LISTS: Final = (list, Sequence, MutableSequence, Collection, Iterable)
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
 _POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
+_POSITIONAL_ONLY: Final = inspect.Parameter.POSITIONAL_ONLY
+_DECORATOR_ADVICE: Final = (
+    "; if a decorator supplies or consumes the argument, write a plain job"
+    " that calls the decorated function"
+)
 
 
 class Result:
@@ -117,6 +123,11 @@ class Arguments(Result):
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
         # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
         self._plain_names = set(parameters) if is_plain else None
+        called = getattr(function, "__stands_for__", function)  # a workflow passes a stand-in
+        is_wrapper = hasattr(called, "__wrapped__") or hasattr(called, "__signature__")
+        self._is_decorated = is_wrapper or not inspect.isroutine(called)
+        self._advice = _DECORATOR_ADVICE if is_wrapper else ""
+        self._leading = [name for name, it in self._parameters if it.kind <= _POSITIONAL_OR_KEYWORD]
         super().__init__(function)  # last, because it calls _read_hints
 
     def _read_hints(self) -> dict[str, Any]:
@@ -124,8 +135,11 @@ class Arguments(Result):
         self._types = {
             name: _type_of(parameter, hints.get(name, Any)) for name, parameter in self._parameters
         }
-        for name, type_ in self._types.items():
-            check_hint(type_, name)
+        try:
+            for name, type_ in self._types.items():
+                check_hint(type_, name)
+        except TypeError as error:
+            raise TypeError(f"{error}{self._advice}") from error.__cause__
         plain = self._types.items() if self._plain_names else ()
         self._scalar_types = {name: type_ for name, type_ in plain if type_ in _SCALARS}
         return hints
@@ -154,6 +168,11 @@ class Arguments(Result):
             document.update(kwargs)
         is_bound = len(document) == len(args) + len(kwargs)
         return document if is_bound and self._has_only_scalars(document) else None
+
+    def positional_metas(self, args: tuple[Any, ...]) -> dict[str, ValueMeta]:
+        """Return the ``meta`` that marks the arguments given by position; {} unless the function has a decorator."""
+        names = self._leading[: len(args)] if self._is_decorated else ()
+        return {name: {"positional": True} for name in names} if names else {}
 
     def _has_only_scalars(self, document: dict[str, Any]) -> bool:
         """Return whether there is nothing to convert or check, as in most jobs (``scripts/bench jobs``)."""
@@ -186,7 +205,7 @@ class Arguments(Result):
         except TypeError as error:
             raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
         pack = codec.pack_replayed if is_replayed else codec.pack
-        document, metas, validated = dict[str, Any](), dict[str, ValueMeta](), list[str]()
+        document, metas, validated = dict[str, Any](), self.positional_metas(args), list[str]()
         for name, value in bound.items():
             document[name], meta = pack(value, self._types[name], name, encode_hook, decode_hook)
             if name in self._unresolved:
@@ -194,7 +213,7 @@ class Arguments(Result):
             if meta.pop("validated", False):
                 validated.append(name)
             if meta:
-                metas[name] = meta
+                metas[name] = metas.get(name, {}) | meta
         header = {name: it for name, it in ((META, metas), (VALIDATED, validated)) if it}
         return document, header
 
@@ -203,7 +222,7 @@ class Arguments(Result):
         advice = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
         if next(iter(self._types), "") == "self":
             advice.append("; a method cannot be a job, because workers have no object for it")
-        return next(filter(None, sorted(advice)), "")  # sorted, to be repeatable
+        return next(filter(None, sorted(advice)), self._advice)  # sorted, to be repeatable
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
@@ -231,9 +250,11 @@ class Arguments(Result):
         """
         if not isinstance(document, dict):
             raise TypeError("the value of a job is an object with its arguments by name")
-        if self._has_only_scalars(document):
+        if not self._has_only_scalars(document):
+            document = self._decode_by_hints(document, decode_hook, header, memo)
+        elif not self._is_decorated:
             return [document[name] for name in self._types], {}
-        return self._decode_by_hints(document, decode_hook, header, memo)
+        return self._call_of(document, header.meta or {})
 
     def _decode_by_hints(
         self,
@@ -241,36 +262,54 @@ class Arguments(Result):
         decode_hook: DecodeHook,
         header: JobHeader,
         memo: Memo | None,
-    ) -> tuple[list[Any], dict[str, Any]]:
+    ) -> dict[str, Any]:
         if not self._allowed_keys.issuperset(document):
             unknown = min(document.keys() - self._allowed_keys)
             raise TypeError(
-                f"unknown argument {unknown}; expected one of: {', '.join(self._types)}"
+                f"unknown argument {unknown}; expected one of: {', '.join(self._types)}{self._advice}"
             )
         self._resolve_late_hints()
-        positional: list[Any] = []
-        named: dict[str, Any] = {}
-        for name, parameter in self._parameters:
+        values: dict[str, Any] = {}
+        for name, it in self._parameters:
             if name in document:
                 # Any producer can write ``meta``, so it must not switch validation off.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
                 stored = Packed(document[name], meta)
-                value = codec.unpack(stored, self._types[name], name, decode_hook, memo)
-            elif parameter.default is not parameter.empty:
-                value = parameter.default
-            elif parameter.kind in {_VAR_POSITIONAL, _VAR_KEYWORD}:
+                values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
+            elif it.default is it.empty and it.kind not in {_VAR_POSITIONAL, _VAR_KEYWORD}:
+                raise TypeError(f"the argument {name} is missing{self._advice}")
+        return values
+
+    def _call_of(
+        self, values: dict[str, Any], metas: Mapping[str, ValueMeta]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and keyword arguments: as they were given, where the current signature permits."""
+        positional: list[Any] = []
+        named: dict[str, Any] = {}
+        for index, (name, it) in enumerate(self._parameters):
+            if name not in values:
                 continue
-            else:
-                raise TypeError(f"the argument {name} is missing")
-            if parameter.kind is _VAR_POSITIONAL:
-                positional.extend(value)
-            elif parameter.kind is _VAR_KEYWORD:
-                named = _with_keywords(named, name, value)
-            elif parameter.kind is inspect.Parameter.KEYWORD_ONLY:
-                named[name] = value
-            else:
+            value = values[name]
+            was_positional = not self._is_decorated or metas.get(name, {}).get("positional")
+            if it.kind is _VAR_KEYWORD:
+                named |= self._checked_keywords(name, value)
+            elif it.kind is _POSITIONAL_ONLY or (it.kind is _VAR_POSITIONAL and value):
+                # This cannot go by name, so neither can the parameters before it.
+                skipped = self._parameters[len(positional) : index]
+                positional += [named.pop(each, before.default) for each, before in skipped]
+                positional += value if it.kind is _VAR_POSITIONAL else [value]
+            elif it.kind is _POSITIONAL_OR_KEYWORD and was_positional and len(positional) == index:
                 positional.append(value)
+            elif it.kind is not _VAR_POSITIONAL:
+                named[name] = value
         return positional, named
+
+    def _checked_keywords(self, name: str, keywords: dict[str, Any]) -> dict[str, Any]:
+        """Return the items of the parameter ``**name``. One that set a declared parameter would evade its type hint."""
+        for each, it in self._parameters:
+            if each in keywords and it.kind in {_POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY}:
+                raise TypeError(f"{name} repeats the argument {each}")
+        return keywords
 
 
 class ItemArguments(Arguments):
@@ -327,13 +366,6 @@ def _elements_of(hint: Any) -> tuple[Any, ...]:
     if get_origin(hint) is Annotated:
         return _elements_of(get_args(hint)[0])
     return (get_args(hint) or (Any,)) if (get_origin(hint) or hint) in _LISTS else ()
-
-
-def _with_keywords(named: dict[str, Any], name: str, keywords: dict[str, Any]) -> dict[str, Any]:
-    """Add the items of the parameter ``**name``. One that replaced a declared argument would evade its type hint."""
-    if repeated := named.keys() & keywords.keys():
-        raise TypeError(f"{name} repeats the argument {min(repeated)}")
-    return named | keywords
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
