@@ -50,6 +50,7 @@ class Node:
         ids = count(1)
         self._service = Service(self._backend, ids=lambda: f"memory.{next(ids)}")
         self._service.register_callbacks()
+        self._scheduler = self._service.scheduler
         self._swept_s = clock.monotonic()
         self._waiting: dict[asyncio.Future[None], _SleepingCall] = {}  # by the future that wakes it
 
@@ -110,7 +111,7 @@ class Node:
 
     def _run_schedules(self) -> None:
         """Enqueue the due runs. A polling timer, as in real nodes, would stop the test's clock ten times a second."""
-        sweep = NodeTask(self._loop, self._service.scheduler.sweep())
+        sweep = NodeTask(self._loop, self._scheduler.sweep())
         self._run_until_idle()
         if sweep.done():  # otherwise this is a nested call
             sweep.result()
