@@ -91,6 +91,11 @@ class RequestGenerator:
         weights = [_WEIGHTS.get(verb, 1) * (0.2 + self._probability(verb)) for verb in WRITE_VERBS]
         (verb,) = chance.choices(WRITE_VERBS, weights)
         document = self._struct(request_type(verb))
+        if verb.endswith("_group"):  # it needs either a path or a queue
+            if "queue" in document:
+                document.pop("path", None)
+            else:
+                document["path"] = document.get("path") or self.queue()
         document.pop("retention_ms", None)  # only SQS queues have it, and none is below ``prefix``
         if verb == "modify":
             self._keep_few_parts(document)

@@ -75,6 +75,8 @@ def check(jobs: InMemoryApp, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "new_shop", raising=False)
+    # Cached bytecode would hide a change of the same length within one second.
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
     def check(*changes: tuple[str, str]) -> Ran:
         code = NEW

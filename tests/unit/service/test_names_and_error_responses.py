@@ -148,7 +148,7 @@ def builder() -> Builder:
 
 def test_numbered_tasks_builds_taskq_operations(builder: Builder) -> None:
     assert numbered_tasks.enq(builder, "q", b"\x00") == (
-        2, (), "anonymous", (("q", "id1", 0, 0, b"\x00", 1, 0, 0, "", True, True, "", (), 0, ()),), (), (), (), (),
+        2, (), "anonymous", (("q", "id1", 0, 0, b"\x00", 1, 0, 0, "", True, True, "", (), 0, 0, ()),), (), (), (), (),
     )  # fmt: skip
     assert numbered_tasks.deq("q") == (1, (), "anonymous", ("q",), 0, 1, True, False, ())
     assert numbered_tasks.settle("nack", "q", 7, 500) == (4, (), "nack", "q", 7, 500)
