@@ -7,7 +7,6 @@ from functools import lru_cache
 from hashlib import blake2b
 from types import FunctionType
 from typing import Any, Final
-from zlib import crc32
 
 import msgspec
 from msgspec import Raw
@@ -84,12 +83,8 @@ def outlines_match(recorded: Any, asked: Any) -> bool:
 def digest_of(arguments: Mapping[str, Any], objects: Iterable[object] = ()) -> str:
     """Return a digest of JSON arguments, and of the JSON fields of other objects that take part in a call."""
     parts = [to_json_types(field) for each in objects for field in _fields_of(each)]
-    plain = [arguments, [part for part in parts if part is not NOT_JSON]]
-    try:
-        text = msgspec.json.encode(plain, order="deterministic")
-    except ValueError:  # a lone surrogate
-        text = ascii(plain).encode()
-    return f"{crc32(text):08x}"
+    text = ascii([arguments, [part for part in parts if part is not NOT_JSON]])
+    return blake2b(text.encode(), digest_size=4).hexdigest()
 
 
 def captured_by(function: Any) -> list[object]:

@@ -13,7 +13,6 @@ from typing import Any, Final
 import msgspec
 
 from raftq.jobs.serialization.json_types import encode_custom
-from raftq.jobs.serialization.records import is_model
 from raftq.wire.formats import check_nesting
 from raftq.wire.journal.entries import MAX_ERROR_BYTES, MAX_PAYLOAD_NESTING, StoredError
 from raftq.worker.error_text import format_error
@@ -46,8 +45,6 @@ def name_of(function: Any) -> str:
 def to_json_types(value: object) -> Any:
     """Return a value as JSON types, or ``NOT_JSON``."""
     try:
-        if is_model(type(value)):
-            return _HOOK(value)
         return msgspec.to_builtins(value, str_keys=True, enc_hook=_HOOK, order="deterministic")
     except (TypeError, ValueError, RecursionError):
         return NOT_JSON
