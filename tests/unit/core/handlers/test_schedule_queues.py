@@ -1,0 +1,46 @@
+"""Only the scheduler writes schedules, and the state machine finds their open runs."""
+
+from tests.support.state_machine.task_table import TaskTable, change, claim, modify
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import OptionalFields, schedule_name
+from raftq_cluster.core.handlers.schedules import RESERVED
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.core.tables.settings import SettingsRow
+
+SCHEDULES = "/shop/raftq-schedules"
+
+
+def test_client_cannot_claim_or_move_schedule() -> None:
+    table = TaskTable()
+    insert = modify(inserts=[op.Insert(SCHEDULES, "s")])
+    assert table.do(insert) == RESERVED
+    (row,) = table.do(op.with_header(insert, is_scheduler=True)).inserted
+    assert table.do(claim(SCHEDULES)) == RESERVED
+    assert table.do(modify(changes=[change(row, queue="/shop/mail")])) == RESERVED
+
+
+def test_queue_of_schedules_obeys_max_tasks_but_no_rate() -> None:
+    table = TaskTable()
+    table.configure("/shop/*", rate="1/s", max_tasks=5)
+    assert table.machine.settings.resolve(SCHEDULES) == SettingsRow(max_tasks=5)
+
+
+def test_tasks_lists_open_runs_of_schedule_oldest_first() -> None:
+    table, query = TaskTable(), Tasks("/shop/mail", "", (), 10, omit_values=True, schedule="acme")
+    run = OptionalFields(schedule=schedule_name("/shop/mail", "acme"), scheduled_at=1)
+    table.insert("/shop/mail")
+    rows = [table.insert("/shop/mail", optional=run) for _ in range(2)]
+    while rows:
+        assert [it.id for it in table.ask(query)] == [it.id for it in rows]
+        table.delete(rows.pop())
+    assert table.ask(query) == []
+
+
+def test_app_is_refused_as_queue_of_group() -> None:
+    table = TaskTable()
+    record = op.DocInsert("/shop/raftq-functions", "mail", "", "mail", value=b"{}")
+    table.do(modify(doc_inserts=[record]))
+    pause = op.PauseGroup(op.PAUSE_GROUP, (), "/shop", "acme", True, 0, "", "w1")
+    plan = op.ConfigureGroup(op.CONFIGURE_GROUP, (), "/shop", "acme", op.PLAN_LIMITS, 1, None, "w1")
+    assert all("/shop is an app" in table.do(it).detail for it in (pause, plan))

@@ -1,0 +1,43 @@
+"""What a schedule refuses, and the names that belong to it."""
+
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from raftq.wire.names import is_trusted_namespace, schedules_queue
+from raftq.wire.schedules import Schedule, jitter_seed
+from raftq.wire.time_zones import zone_named
+
+
+def test_schedule_refuses_short_interval() -> None:
+    with pytest.raises(ValueError, match="the minimum is 1s"):
+        Schedule("999ms")
+
+
+def test_schedule_refuses_interval_with_time_zone() -> None:
+    with pytest.raises(ValueError, match="an interval has no time zone"):
+        Schedule("1d", "Asia/Tokyo")
+
+
+def test_schedule_refuses_end_before_start() -> None:
+    start, end = (datetime(year, 1, 1, tzinfo=UTC) for year in (2031, 2030))
+    with pytest.raises(ValueError, match="its end is before its start"):
+        Schedule("1d", start=start, end=end)
+
+
+def test_jitter_seed_differs_by_function_and_key() -> None:
+    assert len({jitter_seed(name, key) for name in ("/a/f", "/a/g") for key in ("", "k")}) == 4
+
+
+def test_schedules_queue_is_beside_its_function() -> None:
+    assert schedules_queue("/shop/admin/report") == "/shop/admin/raftq-schedules"
+
+
+def test_is_trusted_namespace_includes_that_of_root_app() -> None:
+    assert is_trusted_namespace("/raftq-functions")
+    assert not is_trusted_namespace("/shop/orders")
+
+
+def test_zone_named_accepts_only_names_of_zones() -> None:
+    assert [zone_named(it) for it in ("Asia/Tokyo", "Asia")] == [ZoneInfo("Asia/Tokyo"), None]
