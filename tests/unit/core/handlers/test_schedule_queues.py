@@ -40,7 +40,7 @@ def test_tasks_lists_open_runs_of_schedule_oldest_first() -> None:
 def test_app_is_refused_as_queue_of_group() -> None:
     table = TaskTable()
     record = op.DocInsert("/shop/raftq-functions", "mail", "", "mail", value=b"{}")
-    table.do(modify(doc_inserts=[record]))
+    table.do(modify(docs=op.DocParts([record])))
     pause = op.PauseGroup(op.PAUSE_GROUP, (), "/shop", "acme", True, 0, "", "w1")
     plan = op.ConfigureGroup(op.CONFIGURE_GROUP, (), "/shop", "acme", op.PLAN_LIMITS, 1, None, "w1")
     assert all("/shop is an app" in table.do(it).detail for it in (pause, plan))
