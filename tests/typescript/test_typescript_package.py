@@ -1,7 +1,6 @@
 """The package's own checks and tests, the contents of its file, and its types."""
 
 import json
-import re
 import tarfile
 import tomllib
 from pathlib import Path
@@ -14,7 +13,6 @@ from tests.typescript.projects import PACKAGE, ROOT, Project
 
 pytestmark = pytest.mark.slow
 
-OPENAPI: Final = ROOT / "docs/openapi.json"
 TSC: Final = "tsc --noEmit --strict --skipLibCheck --module nodenext --lib esnext"
 
 
@@ -49,27 +47,3 @@ def test_tsc_refuses_wrong_calls_and_accepts_what_python_writes(project: Project
         f"{TSC} calls.ts written.ts pairs.ts failover.ts",
         PYTHONPATH=str(ROOT),
     )
-
-
-def sent_schemas() -> set[str]:
-    """Return the names of the schemas that can be part of a request."""
-    api = json.loads(OPENAPI.read_text("utf-8"))
-    due = [it.get("requestBody") for path in api["paths"].values() for it in path.values()]
-    names = set[str]()
-    while new := set(re.findall(r'"#/components/schemas/([^"]+)', json.dumps(due))) - names:
-        names |= new
-        due = [api["components"]["schemas"][it] for it in new]
-    return names
-
-
-def test_wire_types_match_openapi(project: Project) -> None:
-    source, sent = (PACKAGE / "src/wire.ts").read_text("utf-8"), sent_schemas()
-    names = re.findall(r"^export (?:type|interface) (\w+)", source, re.MULTILINE)
-    assert {"Insert", "Task"} <= set(names)
-    with (project.folder / "wire.ts").open("a") as file:
-        for name in names:
-            ours, theirs = f"wire.{name}", f'Api["{name}"]'
-            from_to = f"{ours}, {theirs}" if name in sent else f"{theirs}, {ours}"
-            print(f"assignable<{from_to}>(); none<Unknown<{ours}, {theirs}>>();", file=file)
-    generate = 'openapi-typescript "$OPENAPI" --empty-objects-unknown --output openapi.d.ts'
-    project.run(f"{generate}; {TSC} wire.ts", OPENAPI=str(OPENAPI))

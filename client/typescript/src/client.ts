@@ -3,8 +3,9 @@ import { createHash, randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 import { hasCode, RaftqError } from "./errors.ts";
 import { CALL, checkOptions, INSERT, SCHEDULE, SIGNAL } from "./options.ts";
+import type { Fields, Method, PagedPath, Path, Reply } from "./routes.ts";
 import { wholeMs } from "./time.ts";
-import { LONG_POLL_MS, type Method, Transport } from "./transport.ts";
+import { LONG_POLL_MS, Transport } from "./transport.ts";
 import type { AnyApp, Args, CallOptions, ClientOptions, EnqueueOptions, Handler, Key, Names } from "./types.ts";
 import type { Result, RunOptions, ScheduleOptions, SignalOptions, StartOptions, WorkOptions } from "./types.ts";
 import type * as wire from "./wire.ts";
@@ -53,7 +54,7 @@ export class Client<App = AnyApp> {
       ...insertFields(job),
     }));
     // Without the claimant, so that another process can repeat the call with its idempotency key.
-    const { inserted } = await this.request<wire.ModifyReply>("POST", "/v1/modify", { inserts }, options);
+    const { inserted } = await this.request("POST", "/v1/modify", { inserts }, options);
     return inserted.map((task) => new Job(this.#transport, task.id, !task.duplicate));
   }
 
@@ -184,13 +185,38 @@ export class Client<App = AnyApp> {
     return this.request("POST", "/v1/modify", { claimant: this.claimant, ...request, deletes, depends }, options);
   }
 
-  /** Calls any JSON endpoint, with failover. `fields` are the body, or the query of a GET or DELETE. */
-  async request<R = unknown>(method: Method, path: string, fields?: object, options?: CallOptions): Promise<R> {
+  /** Calls any JSON endpoint, with failover. `fields` has the path's `{id}`, and the body or the query. */
+  async request<M extends Method, P extends Path<M>>(
+    method: M,
+    path: P,
+    fields: Fields<M, P>,
+    options?: CallOptions,
+  ): Promise<Reply<M, P>> {
     checkOptions(options, CALL);
     // A bulk change needs a time, so that a retry spares later tasks. A caller who repeats a key must repeat that too.
     if (/^\/v1\/(delete|move)-tasks$/.test(path) && !options?.idempotencyKey)
-      fields = { before: (await this.request<{ now: number }>("GET", "/v1/time", {}, options)).now, ...fields };
+      fields = { before: (await this.request("GET", "/v1/time", {}, options)).now, ...fields };
     return this.#transport.call(method, path, fields, options);
+  }
+
+  /**
+   * Repeats a {@link request} for each page of a list or a bulk change, and yields the replies. Any page can be empty,
+   * and a bulk change is complete only after the last one. `timeoutMs` applies to each page.
+   */
+  async *pages<M extends Method, P extends PagedPath<M>>(
+    method: M,
+    path: P,
+    fields: Fields<M, P>,
+    options?: Omit<CallOptions, "idempotencyKey">,
+  ): AsyncGenerator<Reply<M, P>> {
+    checkOptions(options, ["timeoutMs", "signal"]);
+    for (;;) {
+      const page = await this.request(method, path, fields, options);
+      const { next } = page as { next?: string };
+      yield page;
+      if (!next) return;
+      fields = { ...fields, cursor: next };
+    }
   }
 
   /** Closes the connections, and fails pending calls. Stop workers first. An idle client keeps no process alive. */
@@ -214,7 +240,7 @@ export class Job<R = unknown> {
 
   async status(options?: CallOptions): Promise<wire.Job> {
     checkOptions(options, CALL);
-    return this.#transport.call<wire.Job>("GET", this.#path("jobs"), {}, options).catch(explainMissing);
+    return this.#transport.call<wire.Job>("GET", "/v1/jobs/{id}", { id: this.id }, options).catch(explainMissing);
   }
 
   /**
@@ -224,7 +250,7 @@ export class Job<R = unknown> {
   async result(options: Pick<CallOptions, "signal"> = {}): Promise<R> {
     checkOptions(options, ["signal"]);
     for (;;) {
-      const { state, result = null, error } = await this.#poll<wire.Job>(this.#path("jobs"), {}, options.signal);
+      const { state, result = null, error } = await this.#poll<wire.Job>("/v1/jobs/{id}", {}, options.signal);
       if (state === "finished") return result as R;
       if (state === "failed" || state === "cancelled") throw new RaftqError(state, error ?? `job ${this.id}`);
     }
@@ -240,27 +266,26 @@ export class Job<R = unknown> {
     throw new RaftqError(outcome, detail);
   }
 
-  /** Yields the job's output up to the event `end`, and resumes after outages. `after` is an earlier event's cursor. */
+  /**
+   * Yields the job's output up to the event `end`, and resumes after outages. `after` is an earlier event's cursor.
+   * After an event `retry` or `discard`, drop the earlier chunks with the same `step`.
+   */
   async *stream(
     options: { after?: number | undefined } & Pick<CallOptions, "signal"> = {},
   ): AsyncGenerator<wire.StreamEvent> {
     checkOptions(options, ["after", "signal"]);
     let { after = 0, signal } = options;
     for (;;) {
-      const { events, cursor } = await this.#poll<wire.StreamReply>(`${this.#path("tasks")}/stream`, { after }, signal);
+      const { events, cursor } = await this.#poll<wire.StreamReply>("/v1/tasks/{id}/stream", { after }, signal);
       yield* events;
       if (events.at(-1)?.type === "end") return;
       after = cursor;
     }
   }
 
-  #path(collection: string): string {
-    return `/v1/${collection}/${encodeURIComponent(this.id)}`;
-  }
-
   #poll<T>(path: string, query: object, signal?: AbortSignal): Promise<T> {
     return this.#transport
-      .persist<T>("GET", path, { ...query, wait_ms: LONG_POLL_MS }, { signal })
+      .persist<T>("GET", path, { ...query, id: this.id, wait_ms: LONG_POLL_MS }, { signal })
       .catch(explainMissing);
   }
 }

@@ -7,6 +7,7 @@ import { randomUUID } from "node:crypto";
 import { Endpoint, PING_MS } from "./endpoint.ts";
 import { hasCode, RaftqError } from "./errors.ts";
 import { stringify } from "./json.ts";
+import type { Method } from "./routes.ts";
 import { abortable, backoffMs, checkRange, sleep } from "./time.ts";
 import type { CallOptions, ClientOptions } from "./types.ts";
 
@@ -23,7 +24,6 @@ const DEFINITIVE = ["bad_request", "invalid", "not_found", "task_not_found", "de
 /** Another node may have another tokens file or certificate. */
 const NODE_SPECIFIC = ["unauthenticated", "untrusted_certificate", "protocol_error"];
 
-export type Method = "GET" | "POST" | "PUT" | "DELETE";
 type Options = CallOptions & {
   isKeyFresh?: boolean; // no other call has used the key, or will after a success
   waitsForUpload?: boolean; // even beyond a timeout that the user has set
@@ -181,6 +181,11 @@ export class Transport {
 
 function encode(method: Method, path: string, fields: object) {
   if (!path.startsWith("/")) throw new TypeError(`a path must start with a slash: ${path}`);
+  if (path.includes("{id}")) {
+    const { id, ...rest } = fields as { id?: string };
+    if (!id) throw new TypeError(`${path} needs an id`);
+    [path, fields] = [path.replace("{id}", encodeURIComponent(id)), rest];
+  }
   const waitMs = Number((fields as { wait_ms?: number }).wait_ms ?? 0);
   if (method === "POST" || method === "PUT") return { method, path, waitMs, body: stringify(fields) };
   const query = new URLSearchParams();

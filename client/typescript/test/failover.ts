@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { Client, type ClientOptions, type wire } from "../src/index.ts";
+import { Client, type ClientOptions } from "../src/index.ts";
 import {
   aborted,
   cli,
@@ -22,7 +22,7 @@ const CLOSED_PORT = urlOf(1);
 export function failoverTests(port: number): void {
   const direct = new Client(urlOf(port), patient);
   const count = async (queue: string, client = direct) =>
-    (await client.request<wire.ClaimReply>("GET", "/v1/tasks", { queue })).tasks.length;
+    (await client.request("GET", "/v1/tasks", { queue })).tasks.length;
 
   test("a call that reaches only closed and silent nodes is not applied", async () => {
     const silent = await startProxy(port, "silent");
@@ -59,7 +59,7 @@ export function failoverTests(port: number): void {
 
   test("a bulk deletion gets a time, without which a retry would delete later tasks", async () => {
     const queue = newQueue();
-    const deleted = (options = {}) => direct.request<{ count: number }>("POST", "/v1/delete-tasks", { queue }, options);
+    const deleted = (options = {}) => direct.request("POST", "/v1/delete-tasks", { queue }, options);
     await direct.enqueue(queue, {});
     await assert.rejects(deleted({ idempotencyKey: "k" }), { code: "invalid", message: /before/ });
     assert.equal((await deleted()).count, 1);
@@ -139,7 +139,7 @@ export function failoverTests(port: number): void {
       await direct.modify({ changes: [{ id: job.id, version: tasks[0]!.version, delay_ms: 0 }] });
       proxy.set();
       await until(
-        async () => (await direct.request<wire.Task>("GET", `/v1/tasks/${job.id}`)).claims! > tasks[0]!.claims!,
+        async () => (await direct.request("GET", "/v1/tasks/{id}", { id: job.id })).claims! > tasks[0]!.claims!,
       );
       await job.status(); // gives a second run the time to start
       events.push(signal.reason.code);

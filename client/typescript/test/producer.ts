@@ -1,12 +1,12 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
-import { Client, RetryError, Snooze, type wire } from "../src/index.ts";
+import { Client, RetryError, Snooze } from "../src/index.ts";
 import { kept, newQueue, patient, startWorker, urlOf } from "./support.ts";
 
 export function producerTests(port: number): void {
   const client = new Client(urlOf(port), patient);
-  const taskOf = ({ id }: { id: string }) => client.request<any>("GET", `/v1/tasks/${encodeURIComponent(id)}`);
+  const taskOf = ({ id }: { id: string }) => client.request("GET", "/v1/tasks/{id}", { id });
 
   test("enqueue stores its options, and omits undefined arguments", async () => {
     const options = { id: "a/b?c", priority: 3, group: "acme", headers: { user: "ada" } };
@@ -23,7 +23,7 @@ export function producerTests(port: number): void {
       key: "7",
       keep_ms: 5_000,
       expires_ms: 6_000,
-      at: task.created + 333_334,
+      at: task.created! + 333_334,
     });
     assert.equal((await client.job(job.id).status()).state, "scheduled");
     const at = new Date("2100-01-01");
@@ -64,6 +64,7 @@ export function producerTests(port: number): void {
       () => client.work(queue, () => {}, { stop, ...typo }),
       () => client.work(queue, () => {}, { stop, backoff: typo }),
       () => client.request("GET", "/v1/time", {}, typo),
+      () => client.pages("GET", "/v1/jobs", {}, typo).next(),
       () => job.status(typo),
       () => job.result(typo),
       () => job.cancel(typo),
@@ -92,7 +93,7 @@ export function producerTests(port: number): void {
     });
     assert.deepEqual((await client.claim({ queues: [queue] })).tasks, []);
     const jobs = await client.enqueueMany(queue, [{ args: { n: 1 } }, { args: { n: 2 } }]);
-    const { tasks } = await client.request<wire.ClaimReply>("GET", "/v1/tasks", { id: jobs.map((job) => job.id) });
+    const { tasks } = await client.request("GET", "/v1/tasks", { id: jobs.map((job) => job.id) });
     assert.deepEqual(
       tasks.map((task) => task.value),
       [{ n: 1 }, { n: 2 }],
@@ -137,6 +138,21 @@ export function producerTests(port: number): void {
     assert.equal(await job.result(), args.id + 2n);
     assert.deepEqual((await job.status()).arguments, args);
     assert.deepEqual((await job.stream().next()).value.value, args);
+  });
+
+  test("pages follows a list and a bulk change to their ends", async () => {
+    const queue = newQueue();
+    await client.enqueueMany(
+      queue,
+      ["a", "b", "a", "a"].map((group) => ({ args: {}, group })),
+    );
+    const [filter, outcomes, states] = [{ queue, group: "a" }, [] as string[], [] as unknown[]];
+    for await (const page of client.pages("POST", "/v1/cancel", filter))
+      outcomes.push(...page.results.map((it) => it.outcome));
+    for await (const page of client.pages("GET", "/v1/jobs", { queue, limit: 1 }))
+      states.push(...page.tasks.map((it) => it.state));
+    assert.deepEqual(outcomes, ["cancelled", "cancelled", "cancelled"]);
+    assert.deepEqual(states.sort(), [...outcomes, "waiting"]);
   });
 
   test("claim and modify handle plain tasks", async () => {

@@ -30,7 +30,7 @@ function start(handler: Handler, onWrite = (_: wire.ModifyRequest): unknown => 0
     },
     async renew(_, leaseMs = LEASE_MS) {
       leases.push(leaseMs);
-      return { renewed: [{ ...task, at: leaseMs, version: ++task.version }] };
+      return { lost: [], renewed: [{ ...task, at: leaseMs, version: ++task.version }] };
     },
   };
   return { task, leases, writes, ended: new Run({ ...task }, services).execute(() => {}) };

@@ -5,7 +5,7 @@ import { aborted, kept, newQueue, patient, startProxy, startWorker, until, urlOf
 
 export function workerTests(port: number): void {
   const client = new Client(urlOf(port), patient);
-  const taskOf = (job: Job) => client.request<any>("GET", `/v1/tasks/${job.id}`);
+  const taskOf = (job: Job) => client.request("GET", "/v1/tasks/{id}", { id: job.id });
   const reaches = (job: Job, state: string) => until(async () => (await job.status()).state === state);
   const numbered = (length: number) => Array.from({ length }, (_, n) => ({ args: { n }, ...kept }));
 
@@ -64,7 +64,10 @@ export function workerTests(port: number): void {
       const { job } = await runOne(() => Promise.reject(error));
       await reaches(job, state);
       const task = await taskOf(job);
-      assert.deepEqual([task.attempt ?? 0, task.err ?? "", task.at - task.modified], [attempt, error.message, delayMs]);
+      assert.deepEqual(
+        [task.attempt ?? 0, task.err ?? "", task.at - task.modified!],
+        [attempt, error.message, delayMs],
+      );
     });
   }
 
@@ -213,11 +216,11 @@ export function workerTests(port: number): void {
       for (let n = 0; n < 500; n++) log(`line ${n}`);
       throw new RetryError();
     });
-    const read = async () => (await client.request<any>("GET", "/v1/history", { id })).records[0];
+    const read = async () => (await client.request("GET", "/v1/history", { id })).records[0];
     await until(read);
-    const [first, second] = (await read()).attempts;
-    assert.match(first.log, /^\(\d+ earlier lines dropped\)\n.* INFO line 499$/s);
-    assert.match(second.log, /^\S+Z WARNING two\n {2}lines$/);
+    const [first, second] = (await read())!.attempts!;
+    assert.match(first!.log!, /^\(\d+ earlier lines dropped\)\n.* INFO line 499$/s);
+    assert.match(second!.log!, /^\S+Z WARNING two\n {2}lines$/);
   });
 
   test("stop lets running jobs finish, and starts no others", async () => {

@@ -47,3 +47,23 @@ await raftq.work("/catalog/tidy", () => null);
 await raftq.work("/catalog/resize", ({ seize }) => price);
 // @ts-expect-error a handler's wrong result
 await raftq.work("/catalog/resize", () => "12");
+
+(await raftq.request("GET", "/v1/jobs/{id}", { id: quote.id, wait_ms: 5 })).attempt satisfies number;
+(await raftq.request("POST", "/v1/schedules/pause", { queue: "/catalog/tidy", key: "7" })).paused satisfies boolean;
+for await (const page of raftq.pages("GET", "/v1/history", { group: "acme" })) page.records[0].id satisfies string;
+// @ts-expect-error a misspelled path
+await raftq.request("GET", "/v1/histroy", {});
+// @ts-expect-error the path has another method
+await raftq.request("GET", "/v1/cancel", {});
+// @ts-expect-error the response is not JSON
+await raftq.request("GET", "/metrics", {});
+// @ts-expect-error the path's id is missing
+await raftq.request("GET", "/v1/jobs/{id}", {});
+// @ts-expect-error a misspelled filter
+await raftq.request("GET", "/v1/history", { path: "/catalog", gruop: "acme" });
+// @ts-expect-error a missing field of the body
+await raftq.request("POST", "/v1/groups/pause", { path: "/catalog" });
+// @ts-expect-error a misspelled field of a reply
+(await raftq.request("GET", "/v1/jobs", {})).jobs;
+// @ts-expect-error the reply has no pages
+raftq.pages("GET", "/v1/time", {});
