@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextvars import Context
 from datetime import datetime
 from math import inf
 from typing import Final, Self
@@ -136,7 +137,8 @@ class InMemoryApp:
 
     @asynccontextmanager
     async def _serving(self, worker: Worker) -> AsyncIterator[asyncio.Task[None]]:
-        serving = asyncio.create_task(worker.serve())
+        # A real worker does not have the context variables of the program that enqueues.
+        serving = asyncio.create_task(worker.serve(), context=Context())
         self._in_memory.max_wait_s = inf
         try:
             yield serving

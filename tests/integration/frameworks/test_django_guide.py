@@ -39,6 +39,35 @@ from django.db import models
 class Order(models.Model):
     email = models.EmailField()
 """,
+    "orders/test_transactions.py": """
+import raftq
+from django.test import TestCase
+from orders.models import Order
+from raftq.testing import InMemoryApp
+
+app = raftq.App("/counts")
+count = app.job(name="count", keep="1h", attempts=1)(lambda: Order.objects.count())
+
+@app.job(keep="1h", attempts=1)
+async def acount():
+    return await Order.objects.acount()
+
+class JobsSeeUncommittedRows(TestCase):
+    def setUp(self):
+        Order.objects.create()
+
+    def test_inline(self):
+        with app.inline():
+            self.assertEqual(count.enqueue().result(), 1)
+
+    async def test_async(self):
+        with app.inline():
+            self.assertEqual(await (await acount.aenqueue()).aresult(), 1)
+        with InMemoryApp(app) as jobs:
+            job = await acount.aenqueue()
+            await jobs.aadvance()
+            self.assertEqual(await job.aresult(), 1)
+""",
     "shop/__init__.py": "",
     "orders/__init__.py": "",
 }
