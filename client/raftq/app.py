@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
 from typing import (
     Any,
     ClassVar,
@@ -37,7 +37,7 @@ from raftq.jobs.config import (
     check_pool,
     config_of,
 )
-from raftq.jobs.definition import AppState, app_state, spec_of
+from raftq.jobs.definition import AppState, HeaderHook, app_state, spec_of
 from raftq.jobs.functions import (
     AsyncBatchFunction,
     AsyncFunction,
@@ -379,6 +379,20 @@ class App(MigrationHints):
         if len(queue.encode()) > MAX_JOB_QUEUE_BYTES:
             raise ValueError(f"{queue} is longer than {MAX_JOB_QUEUE_BYTES} bytes")
         return queue
+
+    def headers(self, function: HeaderHook, /) -> HeaderHook:
+        """Store headers with each new job, such as the request's tenant. A :meth:`middleware` reads ``job.headers``.
+
+        ``enqueue``, ``then`` and ``with_start`` call the function at once with the new :class:`Job`, and ``schedule``
+        calls it with None. They raise its errors. It returns strings by name; None omits one header, or all. Later
+        functions override earlier ones. Children and follow-ups inherit headers, and a workflow's body never calls it.
+
+        A job has at most 64 headers with 256 KiB in all. Names that begin with ``raftq-`` are reserved.
+        """
+        if iscoroutinefunction(function):
+            raise TypeError("@app.headers takes a def, not an async def")
+        self._state.header_hooks.append(function)
+        return function
 
     def middleware(self, function: Middleware, /) -> Middleware:
         """Run code before and after each job and each attempt of a workflow's step, for example to log or measure.

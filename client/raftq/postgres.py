@@ -92,7 +92,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         headers: metadata beside the value: up to 64 strings by name.
         key: if a task of the queue has this key when your transaction commits, in any state, nothing is inserted.
         kind: whether the task is a ``job`` or a ``workflow``.
-        job_header: raftq's own fields of a job, such as ``traceparent``.
+        job_header: raftq's own fields of a job, such as ``meta``.
         options_from: as in :class:`~raftq.Insert`.
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.

@@ -44,6 +44,7 @@ class _Interpreter(Interpreter):
 
 class _World(World):
     def interpreter(self, flow: Any) -> Interpreter:
+        assert flow.group == GROUP
         return _Interpreter(flow, self)
 
 
@@ -57,7 +58,8 @@ class CancelledRun(Run):
 
     async def _enqueue_first(self) -> None:
         _, insert = prepare(self.world.workflow, (self.program.root.label,), {})
-        await self.client.modify(inserts=[replace(insert, id="order", group=GROUP)])
+        insert = replace(insert, id="order", group=GROUP, headers={"user": "ada"})
+        await self.client.modify(inserts=[insert])
 
     async def _drive(self) -> None:
         await self.clock.sleep(self._random.randrange(200, 10_000) / 1_000 + 0.0005)
@@ -80,6 +82,7 @@ class CancelledRun(Run):
 
     async def _check_task(self, task: raftq.Task) -> None:
         """The program says which tasks must be spared, whatever their headers say."""
+        assert task.headers["user"] == "ada"
         spared = [node for node in self.program.root.walk() if _has_undo(node)]
         if task.kind == "workflow":  # its label is that of its body
             spared = [part for node in spared for part in node.parts]

@@ -1,14 +1,14 @@
 """Trace the jobs of an app with OpenTelemetry, from ``enqueue`` through the worker.
 
-Each job carries the trace context of the span that enqueued it: the W3C fields ``traceparent`` and ``tracestate``. Span
+A job's headers carry what the global propagator injects: by default ``traceparent``, ``tracestate`` and ``baggage``. Span
 and attribute names follow OpenTelemetry's semantic conventions for messaging.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
-from opentelemetry import trace
+from opentelemetry import propagate, trace
 from opentelemetry.context import Context, attach
 from opentelemetry.trace import (
     Link,
@@ -19,17 +19,12 @@ from opentelemetry.trace import (
     StatusCode,
     Tracer,
 )
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from raftq.app import App
 from raftq.jobs.current import CurrentJob, current_jobs
-from raftq.jobs.definition import app_state
 from raftq.jobs.handles import Job
-from raftq.model.tasks import Insert
 from raftq.worker.exceptions import Snooze
 from raftq.workflows.attempts import running_step
-
-_W3C: Final = TraceContextTextMapPropagator()
 
 
 def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
@@ -44,20 +39,20 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
     """
     tracer = trace.get_tracer("raftq", tracer_provider=provider)
 
-    @contextmanager
-    def send(job: Job[Any], insert: Insert) -> Iterator[None]:
-        with _span(tracer, "send", insert.queue, [job.id]):
-            context: dict[str, str] = {}
-            _W3C.inject(context)
-            if context:
-                insert.job_header = {**(insert.job_header or {}), **context}
-            yield
+    @app.headers
+    def create(job: Job[Any] | None) -> dict[str, str]:
+        headers: dict[str, str] = {}
+        if job is not None:  # the runs of a schedule would make one endless trace
+            with _span(tracer, "create", job.function.queue, [job.id]):
+                propagate.inject(headers)
+        return headers
 
     @app.middleware
     def process(job: CurrentJob) -> Iterator[None]:
         span_context = trace.INVALID_SPAN_CONTEXT
         jobs = [job] if running_step.get() else current_jobs()
-        senders = [_W3C.extract(each.trace_context) for each in jobs]
+        senders = [propagate.extract(each.headers) for each in jobs]
+        attach(propagate.extract(job.headers))  # for its baggage
         try:
             with _span(tracer, "process", job.queue, [each.id for each in jobs], senders) as span:
                 if step := running_step.get():
@@ -69,8 +64,6 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
             # The worker logs the outcome of the run after this point, and that log line needs the trace ids. The
             # context is never detached, because each run has its own context variables.
             attach(trace.set_span_in_context(NonRecordingSpan(span_context)))
-
-    app_state(app).around_enqueue = send
 
 
 @contextmanager

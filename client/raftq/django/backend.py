@@ -35,8 +35,16 @@ from raftq.app import App
 from raftq.django import enqueuing
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import JobFunction, current_job
-from raftq.jobs.definition import RunningJob, active_run, current_batch, inline_runner, spec_of
+from raftq.jobs.definition import (
+    RunningJob,
+    active_run,
+    app_state,
+    current_batch,
+    inline_runner,
+    spec_of,
+)
 from raftq.jobs.functions import enqueue_prepared, prepare
+from raftq.jobs.handler import around_async, is_async_middleware
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.json_types import decode_custom
 from raftq.wire.job_header import decode_header
@@ -214,7 +222,7 @@ class RaftqBackend(BaseTaskBackend):
                 return self.enqueue(task, args, kwargs)
         function, job_args = self._prepare(task, args, kwargs)
         job, insert = prepare(function, job_args, {})
-        insert = replace(insert, headers={FUNCTION_HEADER: task.module_path})
+        insert.headers = {**(insert.headers or {}), FUNCTION_HEADER: task.module_path}
         result = self._build_result(ref_of(job).id, job_args)
         store = partial(enqueue_prepared, job)
         announce = partial(task_enqueued.send_robust, type(self), task_result=result)
@@ -331,10 +339,12 @@ class RaftqBackend(BaseTaskBackend):
                 await sync_to_async(connections.close_all)()
 
     async def _arun(self, job_args: _Arguments) -> Any:
-        """Run an ``async def`` task."""
-        result = await sync_to_async(self._start_run)(job_args)
-        returned = await result.task.func(*_positional_args(result), **result.kwargs)
-        return self._succeed(result, returned)
+        """Run an ``async def`` task. The job's function is a ``def``, so only ``def`` middlewares have begun."""
+        middlewares = [*filter(is_async_middleware, app_state(self.app).middlewares)]
+        async with around_async(current_job(), middlewares):
+            result = await sync_to_async(self._start_run)(job_args)
+            returned = await result.task.func(*_positional_args(result), **result.kwargs)
+            return self._succeed(result, returned)
 
     def _start_run(self, job_args: _Arguments) -> TaskResult:
         """Record this run in the job's header, and send ``task_started``."""

@@ -48,7 +48,7 @@ async def _run_async(
     if not batch.runs:
         return []
     with batch.active():
-        async with around_async(batch.runs[0].current_job(), middlewares):
+        async with around_async(batch.job_for_middlewares(), middlewares):
             try:
                 returned = await function.function(batch.items)
             except asyncio.CancelledError as error:
@@ -72,7 +72,7 @@ def _run_sync(
             call.leave(context, error)
     if not batch.runs:
         return []
-    with batch.active(), around(batch.runs[0].current_job(), middlewares):
+    with batch.active(), around(batch.job_for_middlewares(), middlewares):
         batch.set_results(call.call(function.function, batch.items))
     for run in batch.large_runs():
         with batch.failing_on_error(run):
@@ -147,6 +147,13 @@ class BatchRun:
 
     def current_jobs(self) -> list[CurrentJob]:
         return [run.current_job() for run in self.runs]
+
+    def job_for_middlewares(self) -> CurrentJob:
+        """Return the first job with the headers that all share, so that no item runs as another item's tenant."""
+        job = CurrentJob(self.state())
+        for state in self.states() if job.headers else ():
+            job.headers = dict(job.headers.items() & state.task.headers.items())
+        return job
 
     # --- after the call ---------------------------------------------------------------------------
 

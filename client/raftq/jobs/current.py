@@ -8,7 +8,7 @@ import msgspec
 from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
-from raftq.jobs.definition import ActiveRun, active_run, app_state, options_of
+from raftq.jobs.definition import ActiveRun, active_run, options_of
 from raftq.jobs.functions import JobFunction, prepare, with_inherited
 from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
@@ -16,7 +16,6 @@ from raftq.jobs.progress import read_only
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.json_types import encode
 from raftq.model.tasks import Modification, Task
-from raftq.wire.job_header import decode_header
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -36,6 +35,8 @@ class CurrentJob(MigrationHints):
         """The job's ``key=``, or ""."""
         self.group = state.task.group
         """The job's ``group=``, or ""."""
+        self.headers = job_state.app_headers(state.task)
+        """Strings by name, as from :meth:`App.headers`. Around a batch, a middleware sees those that all its jobs share."""
         self.name = state.name
         """The name of the job's function."""
         self.queue = state.task.queue
@@ -108,13 +109,6 @@ class CurrentJob(MigrationHints):
         self._state.emit(chunk)
 
     @property
-    def trace_context(self) -> dict[str, str]:
-        """The W3C trace context of the program that enqueued the job, if it traces its jobs."""
-        header = decode_header(self.task.job_header)
-        fields = {"traceparent": header.traceparent, "tracestate": header.tracestate}
-        return {name: text for name, text in fields.items() if isinstance(text, str)}
-
-    @property
     def is_cancelled(self) -> bool:
         """Whether the function should stop: the job was cancelled, it has timed out, or its lease is lost.
 
@@ -140,7 +134,7 @@ class CurrentJob(MigrationHints):
     def then(self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
 
-        It inherits this job's ``group`` and ``priority``, unless its options name others.
+        It inherits this job's headers, and its ``group`` and ``priority`` unless its options name others.
 
         The follow-up can have the key of this job, which is free then. If another job has its key, the rules of
         ``enqueue`` apply when this job finishes. So the returned handle cannot tell whether it is a duplicate.
@@ -154,9 +148,7 @@ class CurrentJob(MigrationHints):
                 "a follow-up cannot have connection=: it is part of this job's commit"
             )
         job, insert = prepare(function, args, kwargs)
-        insert = with_inherited(insert, function, self.task)
-        with app_state(function.app).around_enqueue(job, insert):
-            self._state.add_follow_up(job, insert)
+        self._state.add_follow_up(job, with_inherited(insert, function, self.task))
         return job
 
     def modify_on_success(self, modification: Modification) -> None:

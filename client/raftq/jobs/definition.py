@@ -8,7 +8,6 @@ the upper ones without importing them: ``JobFunction`` implements :class:`JobDef
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypedDict
@@ -18,10 +17,7 @@ from raftq.jobs.config import JobConfig
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Insert, Task
 
-AroundEnqueue: TypeAlias = Callable[[Any, Insert], AbstractContextManager[None]]
-"""A tracing hook. It gets a job and its insert, and returns a context manager that wraps the enqueue."""
-
-_NO_SPAN: Final = nullcontext()
+HeaderHook: TypeAlias = Callable[[Any], Mapping[str, str | None] | None]
 
 
 class InlineRunner(Protocol):
@@ -56,7 +52,7 @@ class AppState:
         self.log_level: int | None = None
         self.middlewares: list[Callable[[Any], Any]] = []
         self.pool_resources: list[tuple[str, str, Any]] = []  # the pool, the name and the resource
-        self.around_enqueue: AroundEnqueue = lambda _job, _insert: _NO_SPAN
+        self.header_hooks: list[HeaderHook] = []
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
         self._timeout_s = timeout_s

@@ -24,7 +24,7 @@ from typing import (
     TypeVar,
 )
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, ValidationError, convert
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.calls import in_workflow_body, refuse_workflow_body
@@ -65,7 +65,12 @@ from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.job_header import META
-from raftq.wire.names import HISTORY_HEADER, MAX_GROUP_BYTES, dead_letter_queue
+from raftq.wire.names import (
+    HISTORY_HEADER,
+    MAX_GROUP_BYTES,
+    RESERVED_HEADER_PREFIX,
+    dead_letter_queue,
+)
 from raftq.wire.schedules import Schedule
 
 P = ParamSpec("P")
@@ -77,7 +82,6 @@ MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including t
 MAX_ENQUEUED_IDS: Final = (
     10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
 )
-_HISTORY_OFF: Final = {HISTORY_HEADER: "off"}
 _SCHEDULE_OPTIONS: Final = {"key", "group", "priority", "keep_ms", "expires_ms", "history"}
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 
@@ -215,10 +219,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             OutcomeUnknown: the job may or may not be enqueued. If it has a ``key``, it is safe to retry.
         """
         job, insert = prepare(self, args, kwargs)
-        with app_state(self.app).around_enqueue(job, insert):
-            sending = _dispatch(job, insert, is_async=True)
-            if sending is not None and isawaitable(sending):
-                await sending
+        sending = _dispatch(job, insert, is_async=True)
+        if sending is not None and isawaitable(sending):
+            await sending
         if runner := inline_runner(self.app):
             await runner.arun_ready()
         return job
@@ -258,7 +261,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             TypeError: there is no ``key``, you gave another option, an argument is a job, or as for :meth:`aenqueue`.
             ValueError: the schedule is invalid.
             InvalidRequest: the key's schedule has another group, or its jitter exceeds a week.
-            TooLarge: the arguments exceed 16 KiB as JSON.
+            TooLarge: the arguments and headers exceed 16 KiB as JSON.
         """
         return await bridge_of(self.app.client).arun(self._scheduling(schedule, args, kwargs))
 
@@ -293,6 +296,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if parents:
             raise TypeError("a schedule takes no jobs as arguments")
         fields: dict[str, Any] = {**options, "key": stored_key(options["key"])}
+        fields["headers"] = _headers_of(self, None)
         if meta := (header or {}).get(META):
             fields["meta"] = encode_json(meta)
         times = schedule if isinstance(schedule, Schedule) else Schedule(schedule)
@@ -361,14 +365,13 @@ def handle_of(
 def enqueue_prepared(job: Job[R], insert: Insert) -> Job[R]:
     """Enqueue what :func:`prepare` has returned, as ``JobFunction.enqueue`` does."""
     function = job.function
-    with app_state(function.app).around_enqueue(job, insert):
-        sending = _dispatch(job, insert, is_async=False)
-        if sending is not None and isawaitable(sending):
-            if iscoroutine(sending):
-                sending.close()
-            raise TypeError(
-                f"enqueue cannot use an asynchronous connection: await {function.name}.options(…).aenqueue(…)"
-            )
+    sending = _dispatch(job, insert, is_async=False)
+    if sending is not None and isawaitable(sending):
+        if iscoroutine(sending):
+            sending.close()
+        raise TypeError(
+            f"enqueue cannot use an asynchronous connection: await {function.name}.options(…).aenqueue(…)"
+        )
     if runner := inline_runner(function.app):
         runner.run_ready()
     return job
@@ -455,13 +458,28 @@ def prepare(
         after_needs=_after_needs(options, has_parents=bool(parents)),
         key=key,
         if_key_exists="replace" if job.is_replacement else "replace_failed",
-        headers=_HISTORY_OFF if options.get("history") is False else None,
+        headers=_headers_of(function, job) or None,
         kind="workflow" if spec.is_workflow else "job",
         expires=None if expires_ms is None else expires_ms / 1_000,
         keep=None if keep_ms is None else keep_ms / 1_000,
         options_from="stub" if spec.config.is_external else "code",
     )
     return job, spec.final_insert(insert)
+
+
+def _headers_of(function: JobFunction[..., Any], job: Job[Any] | None) -> dict[str, str]:
+    """Return the headers of a new job, or for None of a schedule. A body calls no hook, because it is replayed."""
+    is_unrecorded = job is not None and options_of(function).get("history") is False
+    headers = {HISTORY_HEADER: "off"} if is_unrecorded else {}
+    for hook in () if in_workflow_body.get() else app_state(function.app).header_hooks:
+        try:
+            given = convert(hook(job) or {}, dict[str, str | None])
+        except ValidationError as error:
+            raise TypeError(f"@app.headers must return strings by name: {error}") from error
+        if any(name.startswith(RESERVED_HEADER_PREFIX) for name in given):
+            raise TypeError(f"@app.headers cannot set the reserved names {RESERVED_HEADER_PREFIX}*")
+        headers |= {name: text for name, text in given.items() if text is not None}
+    return headers
 
 
 def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds | None:
@@ -532,12 +550,14 @@ def _check_replacement(options: CallOptions) -> None:
 def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task) -> Insert:
     """Return the insert of a child or follow-up with what it inherits from ``parent``, unless it names its own."""
     options = options_of(function)
-    is_unrecorded = "history" not in options and parent.headers.get(HISTORY_HEADER) == "off"
+    headers = job_state.app_headers(parent)
+    if "history" not in options and parent.headers.get(HISTORY_HEADER) == "off":
+        headers[HISTORY_HEADER] = "off"
     return dataclasses.replace(
         insert,
         group=options.get("group", parent.group),
         priority=options.get("priority", parent.priority),
-        headers={**(insert.headers or {}), **_HISTORY_OFF} if is_unrecorded else insert.headers,
+        headers={**headers, **(insert.headers or {})},
     )
 
 

@@ -178,7 +178,7 @@ class JobRef:
         self.dependencies: dict[str, JobRef] = {}  # by their ids when this job was prepared
         self.repeats: list[JobRef] = []  # the later handles with its key in the same request
         self.is_in_batch = False  # True within ``with app.batch()``, and after it has raised
-        self.start: tuple[Job[Any], Insert] | None = None  # see ``Workflow.with_start``
+        self.start: Insert | None = None  # see ``Workflow.with_start``
 
     def found(self, id_: str) -> None:
         """Record the id from a response."""

@@ -19,7 +19,7 @@ from msgspec import UNSET
 from raftq.model.tasks import Change, Task
 from raftq.wire.documents import JobState, ReasonCode
 from raftq.wire.job_header import decode_header
-from raftq.wire.names import done_queue
+from raftq.wire.names import RESERVED_HEADER_PREFIX, done_queue
 
 State: TypeAlias = JobState
 
@@ -30,8 +30,6 @@ EXPIRED: Final = "no worker started it in time"
 
 # Header fields that are set when the job is enqueued.
 JOBS: Final = "jobs"  # the ids of the jobs among the arguments
-# The W3C trace context of the program that enqueued the job, if it traces its jobs.
-TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 
 PROGRESS: Final = "progress"  # the header field that the job's function sets
 
@@ -61,6 +59,11 @@ def has_failed(task: Task) -> bool:
 def is_kept(task: Task, function_keep_ms: int | None) -> bool:
     """Return whether a job's result can be read after its end."""
     return task.keep_ms > 0 or function_keep_ms is not None
+
+
+def app_headers(task: Task) -> dict[str, str]:
+    """Return the task headers that the application has set."""
+    return {k: it for k, it in task.headers.items() if not k.startswith(RESERVED_HEADER_PREFIX)}
 
 
 def unique_id(task: Task) -> str:

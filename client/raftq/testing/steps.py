@@ -12,7 +12,12 @@ from raftq.workflows.attempts import CurrentStep, running_step
 
 @contextmanager
 def step(
-    *, key: str = "test-key", attempt: int = 0, name: str = "test", workflow_id: str = "test-id"
+    *,
+    key: str = "test-key",
+    attempt: int = 0,
+    name: str = "test",
+    workflow_id: str = "test-id",
+    group: str = "",
 ) -> Iterator[list[Any]]:
     """Make ``raftq.current_step()`` return a step with these fields, in this thread or asyncio task.
 
@@ -24,7 +29,7 @@ def step(
     def emit(chunk: object) -> None:
         chunks.append(msgspec.json.decode(encode_chunk(chunk)))
 
-    token = running_step.set(CurrentStep(key, attempt, name, workflow_id, emit))
+    token = running_step.set(CurrentStep(key, attempt, name, workflow_id, group, emit))
     try:
         yield chunks
     finally:

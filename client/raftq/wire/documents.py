@@ -207,7 +207,7 @@ class Insert(Document):
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
 
-    ``job_header`` is an object with raftq's own fields of a job, such as ``traceparent`` or ``progress``. Most jobs need
+    ``job_header`` is an object with raftq's own fields of a job, such as ``progress``. Most jobs need
     none. It counts toward the size of the value, and has at most 128 KiB besides ``meta`` and ``progress``.
 
     ``kind`` says whether the task is a job or a workflow. In the queue of a function that a worker has declared, an

@@ -26,7 +26,7 @@ from raftq.wire.open_sets import Open
 from raftq.wire.queues import Queue, QueueSort, QueuesTotal
 
 MAX_IDS: Final = 1_000  # in one request
-FUNCTION_HEADER: Final = "function"  # the task header that names a function in a shared queue
+FUNCTION_HEADER: Final = "raftq-function"  # names a function in a shared queue
 ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
 
 StateFilter: TypeAlias = Literal["", JobState]

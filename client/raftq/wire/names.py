@@ -32,6 +32,7 @@ FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's f
 SQS_NAMESPACE: Final = "/sqs"  # has the definitions of SQS queues
 SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 
+RESERVED_HEADER_PREFIX: Final = "raftq-"
 # The job history does not record a task that has this header with the value "off".
 HISTORY_HEADER: Final = "raftq-history"
 # The task header that is "on" for a child that runs to its end even if its workflow is cancelled.

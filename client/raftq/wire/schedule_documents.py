@@ -22,6 +22,7 @@ from raftq.wire.durations import DAY_MS
 IN_CODE: Final = ""  # the key of the schedule that a function's decorator declares
 
 DateMs: TypeAlias = Annotated[int, Meta(ge=0, le=253_402_300_799_999)]  # up to the year 9999
+RunHeaders: TypeAlias = Annotated[dict[str, str], Meta(max_length=63)]  # ``history`` can add one
 
 
 class SchedulesRequest(Document):
@@ -67,6 +68,7 @@ class ScheduleInfo(TopLevelReply, kw_only=True):
     timezone: str
     arguments: dict[str, Any]
     meta: dict[str, Any]
+    headers: dict[str, str]
     jitter_ms: int
     start: int | None
     end: int | None
@@ -115,9 +117,9 @@ class SetScheduleRequest(ScheduleRequest, kw_only=True):
     from ``start`` or else from the epoch. No run is planned before ``start`` or after ``end``, and each is delayed by up to
     ``jitter_ms``. Without ``overlap``, a run is skipped while the last one runs.
 
-    Each run gets ``arguments``, ``group``, ``priority``, ``keep_ms`` and ``expires_ms``. Without ``history``, it is not
-    recorded. ``arguments`` is an object, which the node does not compare with the function's parameters. ``meta`` is that
-    of a job header, and only the Python client sends it. Together they have at most 16 KiB.
+    Each run gets ``arguments``, ``headers``, ``group``, ``priority``, ``keep_ms`` and ``expires_ms``. Without ``history``, it
+    is not recorded. ``arguments`` is an object, which the node does not compare with the function's parameters. ``meta`` is
+    that of a job header, and only the Python client sends it. With ``headers``, they have at most 16 KiB.
 
     A replaced schedule keeps its pause and a run that is due. Its next run moves only if its times have changed. If its
     arguments have, the next run cancels a last one that is neither running nor a started workflow. A schedule without
@@ -129,6 +131,7 @@ class SetScheduleRequest(ScheduleRequest, kw_only=True):
     timezone: Annotated[str, Meta(max_length=64)] = "UTC"
     arguments: Raw | UnsetType = UNSET
     meta: Raw | UnsetType = UNSET
+    headers: RunHeaders = field(default_factory=dict)
     # The search for the next run takes longer with a longer jitter.
     jitter_ms: Annotated[int, Meta(ge=0, le=7 * DAY_MS)] = 0
     start: DateMs | UnsetType = UNSET

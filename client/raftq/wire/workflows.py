@@ -39,11 +39,9 @@ DeliveryState: TypeAlias = Literal[SignalState, "stalled", "conflict", "unknown"
 
 
 class StartHeader(Document):
-    """The fields of a ``job_header`` that a start can set: a W3C trace context, and ``meta``, which only Python needs."""
+    """The fields of a ``job_header`` that a start can set: ``meta``, which only Python needs."""
 
     meta: Raw | UnsetType = UNSET
-    traceparent: str = ""
-    tracestate: str = ""
 
 
 class WorkflowStart(Document):
@@ -55,6 +53,7 @@ class WorkflowStart(Document):
     group: Annotated[str, Meta(max_length=64)] = ""
     keep_ms: DurationMs | UnsetType = UNSET
     expires_ms: DurationMs | UnsetType = UNSET
+    headers: Headers = field(default_factory=dict)
     job_header: StartHeader | UnsetType = UNSET
 
 
@@ -72,7 +71,6 @@ class StartWorkflowRequest(WorkflowStart, kw_only=True):
     at: TimeMs | UnsetType = UNSET
     after: Annotated[list[Id], Meta(max_length=1_000)] = field(default_factory=list)
     after_needs: AfterNeeds | UnsetType = UNSET
-    headers: Headers = field(default_factory=dict)
     idempotency_key: IdempotencyKey = ""
 
 

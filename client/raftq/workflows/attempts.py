@@ -78,6 +78,8 @@ class CurrentStep:
     name: str
     """The step's function, as ``module.name``."""
     workflow_id: str
+    group: str
+    """The workflow's ``group=``, or ""."""
     _emit: Callable[[object], object] = field(default=encode_chunk, repr=False, compare=False)
     _is_cancelled: Callable[[], bool] = field(default=bool, repr=False, compare=False)
 
@@ -252,16 +254,16 @@ class Attempt:
         self._output.emit(encode_chunk(chunk))
 
     async def _run(self) -> wire.Event:
-        environment, command = self._environment, self._command
-        workflow_id = environment.context.task.id
+        task, command = self._environment.context.task, self._command
         active_run.set(self)
-        running_task.set(replace(environment.context.task, attempt=command.failures))  # for logs
+        running_task.set(replace(task, attempt=command.failures))  # for logs
         running_step.set(
             CurrentStep(
                 command.key,
                 command.failures,
                 command.row.name,
-                workflow_id,
+                task.id,
+                task.group,
                 self._emit,
                 self._is_cancelled,
             )
@@ -367,12 +369,14 @@ class Attempt:
     def states(self) -> list[RunState]:
         return [self.state()]
 
-    async def _call_async(self) -> Any:
+    async def _call_async(self, returned: Awaitable[Any] | None = None) -> Any:
+        """Await the step, or what a ``def`` such as ``lambda: fetch(url)`` has returned, which needs the middlewares too."""
+        call = self._step.call if returned is None else lambda: returned
         if not self._environment.middlewares:
-            return await self._step.call()
+            return await call()
         async with around_async(CurrentJob(self.state()), self._environment.middlewares):
             try:
-                return await self._step.call()
+                return await call()
             except asyncio.CancelledError as error:  # middlewares see a timeout as an error
                 is_timeout = isinstance(self._interruption, TimeoutError)
                 raise (self._interruption or error) if is_timeout else error from None
@@ -396,10 +400,9 @@ class Attempt:
         self._call = None
         if not isawaitable(result):
             return result
-        awaitable: Awaitable[Any] = result  # such as from ``lambda: fetch(url)``
         if self._interruption is not None and self._work is not None:
             self._work.cancel()
-        return await awaitable
+        return await self._call_async(result)
 
     def _is_final(self, error: BaseException) -> bool:
         failures = self._command.failures

@@ -35,18 +35,12 @@ from raftq.workflows.values import to_raw
 def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
     """Return the task of a command. Its id is random, because another client could take one that it can predict."""
     call: ChildCall = command.action
-    inherited = parent.job_header
-    header: dict[str, object] = {
-        name: inherited[name] for name in job_state.TRACE_CONTEXT if name in inherited
-    }
-    header |= call.insert.job_header or {}
     insert = with_inherited(never_duplicate(call.insert), call.function, parent)
     if command.is_shielded():
         insert = replace(insert, headers={**(insert.headers or {}), SHIELD_HEADER: "on"})
     return replace(
         insert,
         id=f"{run}.{number}.{token_hex(8)}",
-        job_header=header,
         parent="" if command.kind == "enqueue" else parent.id,
     )
 

@@ -104,7 +104,7 @@ class Workflow(JobFunction[P, R_co]):
         if not job.key or insert.after:
             raise TypeError("with_start needs options(key=…), and takes no jobs as arguments")
         handle = self.job(job.key)
-        ref_of(handle).start, handle.is_new = (job, insert), False
+        ref_of(handle).start, handle.is_new = insert, False
         return handle
 
     async def alist(
@@ -270,7 +270,7 @@ class WorkflowSpec(JobSpec):
             Reject: it has not started, and a validator refuses its arguments.
         """
         self._inspect_once()
-        machine = WorkflowMachine(self.body, task.id, task.key)
+        machine = WorkflowMachine(self.body, task.id, task.key, task.group)
         try:
             machine = replayed(machine, entries)
             if not machine.has_started():

@@ -170,6 +170,11 @@ class BaseFlow:
         return self._machine.key
 
     @property
+    def group(self) -> str:
+        """The workflow's ``group=``, or "". Forks and restarts keep it."""
+        return self._machine.group
+
+    @property
     def log(self) -> "logging.LoggerAdapter[logging.Logger]":
         """The logger of the workflow's module, but silent during replay.
 

@@ -1,7 +1,7 @@
 """The class ``WorkflowHandle``: signal, update, cancel, read, requeue, fork and check a workflow."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol, TypeVar, cast
@@ -175,10 +175,10 @@ class WorkflowHandle(Job[R_co]):
         # In a test, neither a worker nor the clock runs while the sender waits.
         in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
-            with self._starting() as start:
-                reply = await send(
-                    signal_id=id_, wait=_MIN_WAIT_S if in_memory else wait_s, start=start
-                )
+            start = self._start()
+            reply = await send(
+                signal_id=id_, wait=_MIN_WAIT_S if in_memory else wait_s, start=start
+            )
             self.is_new = self.is_new if start is None else reply.started is True
             if in_memory is not None:
                 await in_memory.run_ready(awaiting_loop.get())
@@ -196,23 +196,20 @@ class WorkflowHandle(Job[R_co]):
             raise failure
         return reply
 
-    @contextmanager
-    def _starting(self) -> Iterator[WorkflowStart | None]:
-        """Yield the ``start`` of a signal, which is traced like an enqueue."""
-        if self._ref.start is None:
-            yield None
-            return
-        job, insert = self._ref.start
-        with app_state(self.function.app).around_enqueue(job, insert):
-            yield WorkflowStart(
-                arguments=cast(dict[str, Any], insert.value),
-                job_header=StartHeader(**insert.job_header) if insert.job_header else UNSET,
-                delay_ms=duration_ms(insert.delay or 0),
-                priority=insert.priority,
-                group=insert.group,
-                keep_ms=UNSET if insert.keep is None else duration_ms(insert.keep),
-                expires_ms=duration_ms(insert.expires or 0),  # without it, the record would decide
-            )
+    def _start(self) -> WorkflowStart | None:
+        """Return the ``start`` of a signal."""
+        if (insert := self._ref.start) is None:
+            return None
+        return WorkflowStart(
+            arguments=cast(dict[str, Any], insert.value),
+            headers=dict(insert.headers or {}),
+            job_header=StartHeader(**insert.job_header) if insert.job_header else UNSET,
+            delay_ms=duration_ms(insert.delay or 0),
+            priority=insert.priority,
+            group=insert.group,
+            keep_ms=UNSET if insert.keep is None else duration_ms(insert.keep),
+            expires_ms=duration_ms(insert.expires or 0),  # without it, the record would decide
+        )
 
     async def _cancel(self, client: AsyncClient) -> bool:
         """Request the cancellation of the workflow. Return False if it had already ended.

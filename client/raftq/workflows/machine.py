@@ -159,10 +159,16 @@ class WorkflowMachine:
     max_value_bytes = MAX_VALUE_BYTES  # a worker sets its node's
 
     def __init__(
-        self, body: Body, id_: str = "", key: str = "", inferred: Collection[str] = ()
+        self,
+        body: Body,
+        id_: str = "",
+        key: str = "",
+        group: str = "",
+        inferred: Collection[str] = (),
     ) -> None:
         self._task_id, self._inferred = id_, inferred  # see ``patch_inference``
-        self.id, self.key = id_, key  # a copied journal overrides the id, up to its end
+        self.id = id_  # a copied journal overrides it, up to its end
+        self.key, self.group = key, group
         self.children = ChildCounts(self._unfinished_children)
         self.loop, self.output = BodyLoop(self.timer), BodyOutput()
         self._init_signals()
@@ -240,7 +246,7 @@ class WorkflowMachine:
 
     def blank(self, inferred: Collection[str]) -> "WorkflowMachine":
         """Return a new machine for the same task, in which these patches are True even if the journal lacks them."""
-        machine = WorkflowMachine(self._body, self._task_id, self.key, inferred)
+        machine = WorkflowMachine(self._body, self._task_id, self.key, self.group, inferred)
         machine.max_value_bytes = self.max_value_bytes
         return machine
 

@@ -93,7 +93,7 @@ class Runner:
     ) -> None:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = decode_header(task.job_header)
-        self._machine = WorkflowMachine(program.body, task.id, task.key)
+        self._machine = WorkflowMachine(program.body, task.id, task.key, task.group)
         self._machine.max_value_bytes = calls_of(services.client).node_limits.value_bytes
         self._journal = Journal(services, task, channel_of(context).stream_writer)
         self._endings = Endings(program.function, task, self._journal)

@@ -311,8 +311,8 @@ function keyText(key: Key): string {
   return isStorable ? text : `sha256:${createHash("sha256").update(text).digest("hex")}`;
 }
 
-function runFields({ priority, group, keepMs, expiresMs }: RunOptions): Partial<wire.SetScheduleRequest> {
-  return { priority, group, keep_ms: wholeMs(keepMs), expires_ms: wholeMs(expiresMs) };
+function runFields({ priority, group, headers, keepMs, expiresMs }: RunOptions): Partial<wire.SetScheduleRequest> {
+  return { priority, group, headers, keep_ms: wholeMs(keepMs), expires_ms: wholeMs(expiresMs) };
 }
 
 type InsertFields<IfExists> = Omit<Partial<wire.Insert>, "if_key_exists"> & { if_key_exists?: IfExists };
@@ -326,7 +326,5 @@ function insertFields<O extends EnqueueOptions>(options: O): InsertFields<O["ifK
     at: wholeMs(options.at),
     after: options.after,
     after_needs: options.afterNeeds,
-    headers: options.headers,
-    job_header: options.traceparent ? { traceparent: options.traceparent } : undefined,
   };
 }

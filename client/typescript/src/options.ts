@@ -1,18 +1,8 @@
 // The names of each call's options. Plain JavaScript has no compiler that would notice `delay` for `delayMs`.
 
 export const CALL = ["idempotencyKey", "timeoutMs", "signal"] as const;
-const RUN = ["priority", "group", "keepMs", "expiresMs"] as const;
-export const INSERT = [
-  "key",
-  "ifKeyExists",
-  "delayMs",
-  "at",
-  "after",
-  "afterNeeds",
-  "headers",
-  "traceparent",
-  ...RUN,
-] as const;
+const RUN = ["priority", "group", "headers", "keepMs", "expiresMs"] as const;
+export const INSERT = ["key", "ifKeyExists", "delayMs", "at", "after", "afterNeeds", ...RUN] as const;
 export const SIGNAL = ["signalId", "by", ...CALL] as const;
 export const SCHEDULE = ["timezone", "start", "end", "jitterMs", "overlap", ...RUN, ...CALL] as const;
 export const WORK = [

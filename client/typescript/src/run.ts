@@ -112,7 +112,7 @@ export class Run {
 
   #runningJob(): RunningJob {
     const { id, created, attempt = 0, key, group, headers = {}, job_header = {} } = this.#task;
-    const { traceparent, progress } = job_header as Record<string, unknown>;
+    const { progress } = job_header as Record<string, unknown>;
     return {
       id,
       attempt,
@@ -122,7 +122,6 @@ export class Run {
       get uniqueId() {
         return createHash("sha256").update(`${id}\n${created}`).digest("hex").slice(0, 32);
       },
-      traceparent: typeof traceparent === "string" ? traceparent : undefined,
       lastProgress: progress,
       signal: this.#controller.signal,
       progress: (value) => this.#setProgress(snapshot(value)),

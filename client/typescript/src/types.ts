@@ -38,6 +38,8 @@ export interface RunOptions {
   priority?: number | undefined;
   /** The tenant, for fair scheduling and limits. */
   group?: string | undefined;
+  /** Context for the job and its children, such as a user's id or a `traceparent`: up to 64 strings. */
+  headers?: Record<string, string> | undefined;
   /** How long the job and its result are kept after it has finished. Default: the function's `keep`. */
   keepMs?: number | undefined;
   /** Cancels the job unless it starts within this time of becoming ready. Default: the function's `expires`. */
@@ -54,9 +56,6 @@ export interface EnqueueOptions extends RunOptions {
   /** The ids of jobs that must succeed first, or with `afterNeeds: "end"` only end. */
   after?: string[] | undefined;
   afterNeeds?: wire.Insert["after_needs"];
-  headers?: Record<string, string> | undefined;
-  /** The W3C trace context that the job continues. */
-  traceparent?: string | undefined;
 }
 
 export interface StartOptions extends Omit<EnqueueOptions, "id"> {
@@ -110,7 +109,6 @@ export interface RunningJob {
   readonly key?: string;
   readonly group?: string;
   readonly headers: Record<string, string>;
-  readonly traceparent?: string;
   /** The progress that an earlier run has stored. */
   readonly lastProgress: unknown;
   /** Once it aborts, the result is discarded. `reason.code` is `cancelled`, `lease_lost`, `timed_out` or `shutdown`. */

@@ -11,7 +11,7 @@ export function workerTests(port: number): void {
 
   async function runOne(handler: Handler, options?: WorkOptions) {
     const queue = newQueue();
-    const job = await client.enqueue(queue, {}, { key: "key", group: "acme", traceparent: "trace", ...kept });
+    const job = await client.enqueue(queue, {}, { key: "key", group: "acme", headers: { user: "ada" }, ...kept });
     const started = Promise.withResolvers<AbortSignal>();
     const worker = startWorker(
       client,
@@ -172,8 +172,8 @@ export function workerTests(port: number): void {
 
   test("progress is visible during the run, and a retry gets the last value", async () => {
     const seen = Promise.withResolvers<void>();
-    const { job } = await runOne(async (_, { attempt, progress, lastProgress, traceparent }) => {
-      if (attempt) return [lastProgress, traceparent];
+    const { job } = await runOne(async (_, { attempt, progress, lastProgress, headers }) => {
+      if (attempt) return [lastProgress, headers.user];
       assert.throws(() => progress("x".repeat(300)), RangeError);
       progress(1);
       await seen.promise;
@@ -182,7 +182,7 @@ export function workerTests(port: number): void {
     });
     await until(async () => (await job.status()).progress === 1);
     seen.resolve();
-    assert.deepEqual(await job.result(), [2, "trace"]);
+    assert.deepEqual(await job.result(), [2, "ada"]);
   });
 
   test("emit stores every chunk in order, as it was at the call", async () => {

@@ -364,7 +364,7 @@ def test_rpc_result_expires_but_its_task_does_not(client, monkeypatch):
         app.backend.store_result(sent.id, 3, "STARTED", request=request)
         (task,), (reply,) = client.peek("/rpc/celery"), client.peek(f"/rpc/{request.reply_to}")
         assert (task.expires_ms or None, reply.expires_ms) == (None, 120_000)
-        assert task.headers == {"function": "shop.add"}
+        assert task.headers == {"raftq-function": "shop.add"}
         assert sent.state == "STARTED"
         app.pool.force_close_all()
     assert client.task(reply.id).claims == 0  # or it would no longer expire

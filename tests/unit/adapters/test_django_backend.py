@@ -52,6 +52,7 @@ from raftq.client.sync_client import bridge_of
 from raftq.django import RaftqBackend
 from raftq.django.backend import MAX_WORKER_CHARS, RUNS
 from raftq.jobs.current import MAX_PROGRESS_BYTES
+from raftq.jobs.definition import app_state
 from raftq.jobs.job_state import PROGRESS
 from raftq.model.values import encode_value
 from raftq.testing.jobs import InMemoryApp
@@ -142,6 +143,28 @@ def test_logs_option_stores_lines_with_their_task(jobs: InMemoryApp, function: A
     for name, result in results.items():
         (record,) = task_backends["default"].app.client.search_history(id=result.id).records
         assert re.findall("INFO site: hello (.*)", record.attempts[0].log) == [name]
+
+
+def test_headers_are_those_of_enqueue_and_not_of_commit(jobs: InMemoryApp, monkeypatch) -> None:
+    app, headers = task_backends["default"].app, {"schema": "acme"}
+    monkeypatch.setattr(app_state(app), "header_hooks", [lambda _job: headers])
+    with transaction.atomic():
+        result = echo.enqueue()
+        headers["schema"] = "public"
+    jobs.advance()
+    assert app.client.task(result.id).headers["schema"] == "acme"
+
+
+def test_async_middleware_shares_orm_thread_of_async_task(jobs: InMemoryApp, monkeypatch) -> None:
+    async def note_thread(_job: raftq.CurrentJob) -> Any:
+        seen.append(await sync_to_async(get_ident)())
+        yield
+
+    monkeypatch.setattr(app_state(task_backends["default"].app), "middlewares", [note_thread])
+    result = thread_of_orm.enqueue()
+    jobs.advance()
+    result.refresh()
+    assert seen == [result.return_value]
 
 
 def test_logs_and_job_lists_name_the_task(jobs: InMemoryApp, caplog) -> None:
@@ -471,7 +494,9 @@ def test_enqueue_stops_delaying_tasks_that_it_may_not_release(
 def test_inline_task_does_not_wait_for_transaction_that_it_would_join(
     signals: list[Any], monkeypatch: pytest.MonkeyPatch, in_transaction: bool
 ) -> None:
-    monkeypatch.setitem(task_backends["default"].options, "database", "default")
+    # A copy, because the task makes its own backend from the settings, which select the app.
+    backend = task_backends["default"]
+    monkeypatch.setattr(backend, "options", backend.options | {"database": "default"})
     atomic = transaction.atomic() if in_transaction else nullcontext()
     with task_backends["default"].app.inline(), atomic:
         assert echo.get_result(echo.enqueue().id).status == TaskResultStatus.SUCCESSFUL

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from opentelemetry import trace
+from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -84,14 +84,14 @@ async def test_trace_spans_enqueue_worker_and_next_job() -> None:
     named = {span.name: span for span in spans()}
     assert set(named) == {
         "GET /pay",
-        *(f"{done} /shop/{name}" for done in ("send", "process") for name in ("charge", "ship")),
+        *(f"{done} /shop/{name}" for done in ("create", "process") for name in ("charge", "ship")),
     }
-    parents = ["GET /pay", "send /shop/charge", "process /shop/charge", "send /shop/ship"]
+    parents = ["GET /pay", "create /shop/charge", "process /shop/charge", "create /shop/ship"]
     children = [*parents[1:], "process /shop/ship"]
     for parent, child in zip(parents, children, strict=True):
         assert parent_of(named[child]) == named[parent].context.span_id
     assert {span.context.trace_id for span in spans()} == {request.get_span_context().trace_id}
-    sent, processed = named["send /shop/charge"], named["process /shop/charge"]
+    sent, processed = named["create /shop/charge"], named["process /shop/charge"]
     assert (sent.kind, processed.kind) == (SpanKind.PRODUCER, SpanKind.CONSUMER)
     assert [link.context.span_id for link in processed.links] == [sent.context.span_id]
     assert dict(processed.attributes or {}) == {
@@ -128,7 +128,7 @@ async def test_span_status_is_error_for_failure_but_not_snooze() -> None:
 async def test_job_without_trace_context_starts_new_trace() -> None:
     async with queue.async_client() as client:
         await client.put_many(
-            [Insert("/shop/charge", {"how": "once"}, job_header={"traceparent": 5})]
+            [Insert("/shop/charge", {"how": "once"}, headers={"traceparent": "5"})]
         )
     await clock.advance(0)
     begun = next(span for span in spans() if span.name == "process /shop/charge")
@@ -145,7 +145,7 @@ def test_untraced_job_carries_no_metadata() -> None:
 
     nothing.enqueue()
     (task,) = queue.client().tasks("/plain/nothing")
-    assert task.value == {}
+    assert (task.value, task.headers) == ({}, {})
 
 
 def test_steps_and_children_of_workflow_are_in_its_trace() -> None:
@@ -166,7 +166,7 @@ def test_steps_and_children_of_workflow_are_in_its_trace() -> None:
         order.enqueue()
         jobs.advance("1h")
     assert [span.name for span in spans()] == [
-        "send /shop/order",
+        "create /shop/order",
         "step charge",
         "process /shop/pack",
     ]
@@ -185,3 +185,18 @@ def test_span_of_batch_links_to_trace_of_each_job() -> None:
     *sent, call = spans()
     assert [link.context.span_id for link in call.links] == [span.context.span_id for span in sent]
     assert (call.parent, (call.attributes or {})["messaging.batch.message_count"]) == (None, 2)
+
+
+def test_baggage_reaches_job_but_schedule_stores_no_trace() -> None:
+    shop = App("/shop")
+    trace_jobs(shop, provider)
+    plan = shop.job(name="plan", keep="1h")(lambda: baggage.get_baggage("plan"))
+    with InMemoryApp(shop) as jobs:
+        token = context.attach(baggage.set_baggage("plan", "gold"))
+        with provider.get_tracer("web").start_as_current_span("POST /plans"):
+            job = plan.enqueue()
+            plan.options(key="k").schedule("1h")
+        context.detach(token)
+        jobs.advance()
+        assert job.result() == "gold"
+        assert shop.client.schedule(plan.queue, "k").headers == {}

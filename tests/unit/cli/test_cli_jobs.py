@@ -263,7 +263,9 @@ def test_requeue_and_fail_refuse_blocked_job(queue, jobs, words):
 
 def test_jobs_by_function_splits_shared_queues(queue, client):
     for name, function in [("a", "index"), ("a", "index"), ("a", "mail"), ("b", "mail")]:
-        client.modify(inserts=[Insert(f"/django/{name}", name, headers={"function": function})])
+        client.modify(
+            inserts=[Insert(f"/django/{name}", name, headers={"raftq-function": function})]
+        )
     client.dead_letter(client.claim("/django/b")[0], "refused")
 
     def counts(*filters: str) -> list[tuple[str, int, int]]:
@@ -285,7 +287,7 @@ def test_jobs_by_function_agrees_with_counts_of_node(queue):
 
 
 def test_jobs_by_function_prints_each_name_on_one_line(queue, client):
-    client.modify(inserts=[Insert("/django/a", headers={"function": "a\nb"})])
+    client.modify(inserts=[Insert("/django/a", headers={"raftq-function": "a\nb"})])
     assert run(queue, "jobs", "--by-function", "-o", "id").out.count("\n") == 1
 
 

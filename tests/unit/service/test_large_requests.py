@@ -11,7 +11,7 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
-START = {"arguments": {"rows": [{"a": [1]}] * 20_000}, "job_header": {"traceparent": "t"}}
+START = {"arguments": {"rows": [{"a": [1]}] * 20_000}, "job_header": {"meta": {}}}
 
 
 @pytest.mark.parametrize(

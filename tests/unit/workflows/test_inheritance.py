@@ -30,6 +30,7 @@ class Shop:
         if self.is_broken:
             raise raftq.Reject
         task = self.app.client.task(id_)
+        self.user = task.headers.get("user")
         self.seen.append((task.group, task.priority, "raftq-history" not in task.headers))
 
     def run(self, function):
@@ -115,6 +116,15 @@ def test_table_is_complete():
 @pytest.mark.parametrize("way", TABLE)
 def test_new_work_has_documented_group_and_priority(app, jobs, way):
     assert Shop(app, jobs).start(way) == [NEITHER if TABLE[way] == "none" else TENANT]
+
+
+@pytest.mark.parametrize("way", TABLE)
+def test_new_work_has_documented_headers(app, jobs, way):
+    only_first = iter([{"user": "ada"}])
+    app.headers(lambda _job: next(only_first, None))
+    shop = Shop(app, jobs)
+    shop.start(way)
+    assert shop.user == (None if TABLE[way] == "none" else "ada")
 
 
 @pytest.mark.parametrize("way", INHERITING)

@@ -143,6 +143,6 @@ def _run_of(
         priority=task.priority,
         expires_ms=UNSET if expires_ms is None else expires_ms,
         keep_ms=UNSET if schedule.keep_ms is None else schedule.keep_ms,
-        headers={} if schedule.history else {HISTORY_HEADER: "off"},
+        headers=schedule.headers | ({} if schedule.history else {HISTORY_HEADER: "off"}),
         job_header=UNSET if schedule.meta == NO_FIELDS else Raw(json.encode({META: schedule.meta})),
     )

@@ -9,6 +9,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from raftq.wire.documents import DurationMs, TaskKey, TimeMs
+from raftq.wire.schedule_documents import RunHeaders
 from raftq.wire.schedules import Schedule, jitter_seed, next_run_ms
 
 # What a value can raise that this node cannot read, such as one with a time zone that only newer nodes know.
@@ -34,6 +35,7 @@ class StoredSchedule(
     timezone: str = "UTC"
     arguments: Raw = NO_FIELDS
     meta: Raw = NO_FIELDS
+    headers: RunHeaders = {}
     jitter_ms: int = 0
     start: int | None = None
     end: int | None = None

@@ -191,8 +191,9 @@ async def set_schedule(
 def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
     """Return the request's schedule, without a next run. The two types use the same names for their fields."""
     size = sum(len(it) for it in (request.arguments, request.meta) if it is not UNSET)
+    size += len(json.encode(request.headers)) if request.headers else 0
     if size > MAX_ARGUMENT_BYTES:
-        what = f"the arguments have {size} bytes"
+        what = f"the arguments and headers have {size} bytes"
         raise over_limit(
             "too_large", what, "max_schedule_argument_bytes", MAX_ARGUMENT_BYTES, "arguments"
         )

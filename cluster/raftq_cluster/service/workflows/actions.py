@@ -241,7 +241,7 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest) -> Operati
     """Build the insert that starts a workflow. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
     _check_function(document.workflow)
     insert = _insert_of(document, document.workflow, document.key)
-    insert.if_key_exists, insert.headers = document.if_key_exists, document.headers
+    insert.if_key_exists = document.if_key_exists
     insert.at, insert.after, insert.after_needs = document.at, document.after, document.after_needs
     modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
     return _operation_of(service, modify)
@@ -260,6 +260,7 @@ def _insert_of(start: api.WorkflowStart, workflow: str, key: str) -> wire.Insert
         delay_ms=start.delay_ms or UNSET,
         priority=start.priority,
         group=start.group,
+        headers=start.headers,
         keep_ms=start.keep_ms,
         expires_ms=start.expires_ms,
     )

@@ -1,0 +1,216 @@
+"""A request's context reaches its jobs through ``@app.headers`` and a middleware, and in no other way."""
+
+from contextvars import ContextVar, copy_context
+
+import pytest
+
+import raftq
+from raftq.testing import step
+
+tenant = ContextVar[str | None]("tenant", default=None)
+
+
+def as_tenant(name, function, *args):
+    context = copy_context()
+    context.run(tenant.set, name)
+    return context.run(function, *args)
+
+
+def whose() -> str | None:
+    return tenant.get()
+
+
+async def awhose() -> str | None:
+    return tenant.get()
+
+
+@pytest.fixture
+def hooked(app):
+    """Add the manual's hook and middleware, and return the arguments of the hook's calls."""
+    calls = []
+
+    @app.headers
+    def save(job):
+        calls.append(job)
+        return {"tenant": tenant.get()}
+
+    @app.middleware
+    def restore(job):
+        if "tenant" in job.headers:
+            tenant.set(job.headers["tenant"])
+        yield
+
+    return calls
+
+
+@pytest.mark.parametrize("function", [whose, awhose])
+def test_headers_reach_only_their_own_job(app, jobs, hooked, function):
+    job = app.job(keep="1h", max_running=1, order="fifo")(function)
+    with app.batch():  # which sends them when no tenant is set
+        handles = [as_tenant(name, job.enqueue) for name in ("acme", None, "beta")]
+    jobs.advance()
+    assert [it.result() for it in handles] == ["acme", None, "beta"]
+    assert hooked == handles
+
+
+@pytest.mark.usefixtures("hooked")
+def test_headers_of_follow_up_are_merged_after_retry(app, jobs):
+    seen, extra = [], {"user": "ada", "request": "1"}
+    app.headers(lambda _job: extra)
+
+    @app.job
+    def second() -> None:
+        seen.append(raftq.current_job().headers)
+
+    @app.job
+    def first() -> None:
+        if not raftq.current_job().attempt:
+            raise OSError
+        raftq.current_job().then(second)
+
+    as_tenant("acme", first.options(history=False).enqueue)
+    extra = {"request": "2"}
+    jobs.advance("1m")
+    assert seen == [{"tenant": "acme", "user": "ada", "request": "2"}]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_headers_reach_steps_and_children_without_hook_in_replay(app, jobs, hooked, is_async):
+    child = app.job(whose)
+    steps = (whose, awhose, lambda: awhose())  # noqa: PLW0108 - a ``def`` that returns a coroutine
+
+    def body(flow):
+        first = flow.child(child)
+        flow.sleep("2d")
+        return [first, *(flow.options(name="s").step(it) for it in steps), flow.child(child)]
+
+    async def abody(flow):
+        first = await flow.child(child)
+        await flow.sleep("2d")
+        rest = [await flow.options(name="s").step(it) for it in steps]
+        return [first, *rest, await flow.child(child)]
+
+    handle = as_tenant("acme", app.workflow(keep="9d")(abody if is_async else body).enqueue)
+    jobs.advance("1d")
+    jobs.advance("2d")  # with a new worker
+    assert (handle.result(), hooked) == (["acme"] * 5, [handle])
+
+
+@pytest.mark.usefixtures("hooked")
+def test_with_start_stores_headers(app, jobs):
+    @app.workflow(keep="1h")
+    async def cart(flow):
+        await flow.receive("go")
+        return await flow.step(whose)
+
+    handle = as_tenant("acme", cart.options(key="k").with_start)
+    handle.send("go")
+    jobs.advance()
+    assert handle.result() == "acme"
+
+
+def test_schedule_gives_its_runs_the_latest_headers(app, jobs, hooked):
+    seen = []
+    report = app.job(name="report")(lambda: seen.append(whose())).options(key="k", history=False)
+    for name in ("acme", "beta"):
+        as_tenant(name, report.schedule, "1h")
+        jobs.advance("1h")
+    assert (seen, hooked) == (["acme", "beta"], [None, None])
+    assert app.client.schedule(report.queue, "k").headers == {"tenant": "beta"}
+
+
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize(
+    ("headers", "error"),
+    [({"a": "x" * 2**14}, raftq.TooLarge), ({str(n): "" for n in range(64)}, raftq.InvalidRequest)],
+)
+def test_schedule_refuses_headers_beyond_its_limits(app, headers, error):
+    app.headers(lambda _job: headers)
+    with pytest.raises(error, match="headers"):
+        app.job(whose).options(key="k", history=False).schedule("1h")
+
+
+@pytest.mark.usefixtures("hooked")
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("second", "shared"), [("acme", "acme"), ("beta", None)])
+def test_middleware_of_batch_sees_only_shared_headers(app, jobs, is_async, second, shared):
+    def store(_rows: list[int]) -> list[list[str | None]]:
+        return [[whose(), job.headers["tenant"]] for job in raftq.current_jobs()]
+
+    async def astore(rows: list[int]) -> list[list[str | None]]:
+        return store(rows)
+
+    function = app.batch_job(size=2, keep="1h")(astore if is_async else store)
+    handles = [as_tenant(name, function.enqueue, 0) for name in ("acme", second)]
+    jobs.advance()
+    assert [it.result() for it in handles] == [[shared, "acme"], [shared, second]]
+
+
+def test_middleware_that_cannot_restore_header_fails_attempt(app, jobs):
+    @app.middleware
+    def restore(job):
+        tenant.set(job.headers["tenant"])
+        yield
+
+    job = app.job(attempts=1, keep="1h")(whose).enqueue()
+    jobs.advance()
+    with pytest.raises(raftq.JobFailed, match="KeyError: 'tenant'"):
+        job.result()
+
+
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize("returned", [{"tenant": 7}, {7: "a"}, {"raftq-shield": "on"}, "acme"])
+def test_enqueue_refuses_invalid_headers(app, returned):
+    app.headers(lambda _job: returned)
+    with pytest.raises(TypeError, match=r"@app\.headers"):
+        app.job(whose).enqueue()
+    assert not list(app.jobs())
+
+
+def test_headers_refuses_async_hook(app):
+    with pytest.raises(TypeError, match="async"):
+        app.headers(awhose)
+
+
+@pytest.mark.parametrize("group", ["acme", ""])
+def test_flow_and_step_know_their_group(app, jobs, group):
+    @app.job(keep="9d")
+    def notify() -> str:
+        return raftq.current_job().group
+
+    def tell() -> str:
+        return notify.options(group=raftq.current_step().group).enqueue().id
+
+    @app.workflow(keep="9d")
+    def export(flow):
+        flow.sleep("1d")
+        return [flow.group, flow.step(tell)]
+
+    handle = export.options(group=group).enqueue()
+    jobs.advance("1d")
+    seen, id_ = handle.result()
+    assert (seen, notify.job(id=id_).result()) == (group, group)
+    with step(group=group):
+        assert raftq.current_step().group == group
+
+
+@pytest.mark.parametrize("function", [whose, awhose])
+def test_advance_and_inline_hide_callers_context(app, jobs, function):
+    job = app.job(keep="1h")(function)
+    handle = job.enqueue()
+    as_tenant("acme", jobs.advance)
+    assert handle.result() is None
+    with app.inline():
+        assert as_tenant("acme", job.enqueue).result() is None
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("function", [whose, awhose])
+async def test_aadvance_and_inline_hide_callers_context(app, jobs, function):
+    job = app.job(keep="1h")(function)
+    tenant.set("acme")
+    handle = await job.aenqueue()
+    await jobs.aadvance()
+    assert await handle.aresult() is None
+    with app.inline():
+        assert await (await job.aenqueue()).aresult() is None
