@@ -1,0 +1,1 @@
+"""A worker with the libraries that applications put around their jobs: ``scripts/e2e libraries``."""
