@@ -13,7 +13,7 @@ import msgspec
 from raftq.jobs.definition import spec_of
 from raftq.wire.journal.entries import Cancel, Failed, decode_entry
 from raftq.wire.workflows import WorkflowReport
-from raftq.workflows.machine import WorkflowMachine
+from raftq.workflows.machine import Identity, WorkflowMachine
 from tests.workflows.programs import (
     UPDATE,
     Program,
@@ -216,7 +216,7 @@ def check_replay(path: Path) -> Counter[str]:
         seed, version, outcome, entries = json.loads(line)
         program = generate(seed)._replace(hides_labels=False)
         app_of(program, world := World(program))
-        machine = WorkflowMachine(spec_of(world.workflow).body)
+        machine = WorkflowMachine(spec_of(world.workflow).body, Identity("", "", ""))
         try:
             machine.replay([decode_entry(json.dumps(entry)) for entry in entries])
             assert machine.is_over(), seed

@@ -1,6 +1,6 @@
 """Trace the jobs of an app with OpenTelemetry, from ``enqueue`` through the worker.
 
-A job's headers carry what the global propagator injects: by default ``traceparent``, ``tracestate`` and ``baggage``. Span
+A job's headers carry what the global propagator injects: by default the W3C trace context and baggage. Span
 and attribute names follow OpenTelemetry's semantic conventions for messaging.
 """
 

@@ -39,7 +39,7 @@ from raftq.workflows.compatibility import CodeChanged, refuse_started_job
 from raftq.workflows.determinism import warn_about_nondeterminism
 from raftq.workflows.flow import AsyncFlow, RunningBody, running_body
 from raftq.workflows.handles import WorkflowHandle
-from raftq.workflows.machine import WorkflowMachine
+from raftq.workflows.machine import Identity, WorkflowMachine
 from raftq.workflows.patch_inference import replayed
 from raftq.workflows.runner import Program, Runner
 from raftq.workflows.sync_flow import BodyThread, Flow
@@ -270,7 +270,7 @@ class WorkflowSpec(JobSpec):
             Reject: it has not started, and a validator refuses its arguments.
         """
         self._inspect_once()
-        machine = WorkflowMachine(self.body, task.id, task.key, task.group)
+        machine = WorkflowMachine(self.body, Identity(task.id, task.key, task.group))
         try:
             machine = replayed(machine, entries)
             if not machine.has_started():

@@ -167,12 +167,12 @@ class BaseFlow:
     @property
     def key(self) -> str:
         """The key with which the workflow was enqueued, or "". Forks and restarts keep it."""
-        return self._machine.key
+        return self._machine.identity.key
 
     @property
     def group(self) -> str:
         """The workflow's ``group=``, or "". Forks and restarts keep it."""
-        return self._machine.group
+        return self._machine.identity.group
 
     @property
     def log(self) -> "logging.LoggerAdapter[logging.Logger]":

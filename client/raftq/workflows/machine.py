@@ -146,6 +146,14 @@ class Command(OrderedFuture):
         return super().cancel(msg)
 
 
+class Identity(NamedTuple):
+    """The fields of a workflow's task that its body can read."""
+
+    id: str
+    key: str
+    group: str
+
+
 class WorkflowMachine:
     """The state of one workflow. Close it after use."""
 
@@ -158,17 +166,9 @@ class WorkflowMachine:
 
     max_value_bytes = MAX_VALUE_BYTES  # a worker sets its node's
 
-    def __init__(
-        self,
-        body: Body,
-        id_: str = "",
-        key: str = "",
-        group: str = "",
-        inferred: Collection[str] = (),
-    ) -> None:
-        self._task_id, self._inferred = id_, inferred  # see ``patch_inference``
-        self.id = id_  # a copied journal overrides it, up to its end
-        self.key, self.group = key, group
+    def __init__(self, body: Body, identity: Identity, inferred: Collection[str] = ()) -> None:
+        self.identity, self._inferred = identity, inferred  # see ``patch_inference``
+        self.id = identity.id  # a copied journal overrides it, up to its end
         self.children = ChildCounts(self._unfinished_children)
         self.loop, self.output = BodyLoop(self.timer), BodyOutput()
         self._init_signals()
@@ -218,7 +218,7 @@ class WorkflowMachine:
     @cached_property
     def log(self) -> AttemptLog:
         """The body's log. A body can outlive a claim, so each claim redirects the log while it feeds new events."""
-        return AttemptLog(self._task_id)
+        return AttemptLog(self.identity.id)
 
     def _init_patches(self) -> None:
         self._recorded_patches: list[str] | None = None  # of the replayed entry, if it is decided
@@ -246,7 +246,7 @@ class WorkflowMachine:
 
     def blank(self, inferred: Collection[str]) -> "WorkflowMachine":
         """Return a new machine for the same task, in which these patches are True even if the journal lacks them."""
-        machine = WorkflowMachine(self._body, self._task_id, self.key, self.group, inferred)
+        machine = WorkflowMachine(self._body, self.identity, inferred)
         machine.max_value_bytes = self.max_value_bytes
         return machine
 

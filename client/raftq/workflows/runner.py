@@ -45,7 +45,7 @@ from raftq.workflows.attempts import Attempt, StepEnvironment, name_of_attempt
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
 from raftq.workflows.journal import Draft, Journal, count_fitting, read_ended_child
-from raftq.workflows.machine import CHILD_KINDS, Body, Command, WorkflowMachine
+from raftq.workflows.machine import CHILD_KINDS, Body, Command, Identity, WorkflowMachine
 from raftq.workflows.patch_inference import replayed
 from raftq.workflows.replay_cache import Cached, ReplayCache
 from raftq.workflows.values import to_raw
@@ -93,7 +93,7 @@ class Runner:
     ) -> None:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = decode_header(task.job_header)
-        self._machine = WorkflowMachine(program.body, task.id, task.key, task.group)
+        self._machine = WorkflowMachine(program.body, Identity(task.id, task.key, task.group))
         self._machine.max_value_bytes = calls_of(services.client).node_limits.value_bytes
         self._journal = Journal(services, task, channel_of(context).stream_writer)
         self._endings = Endings(program.function, task, self._journal)
