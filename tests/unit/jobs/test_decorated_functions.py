@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from datetime import datetime
 from functools import wraps
-from typing import Any
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -187,3 +187,16 @@ def test_errors_name_way_out_for_parameter_of_decorator():
         Arguments(recorded(connect))
     with pytest.raises(TypeError, match=r"expected one of: name, args, kwargs$"):
         parent.enqueue()  # type: ignore[call-arg]
+
+
+def test_error_names_way_out_for_marker_that_refuses_inspection():
+    """The marker of ``Injected[T]`` in wireup 2.13 (``ioc/types.py``) raises its own error for unknown attributes."""
+
+    class Marker:
+        def __getattr__(self, name):
+            raise LookupError("injection is not set up")
+
+    def load(db: Annotated[int, Marker()]) -> None: ...
+
+    with pytest.raises(TypeError, match=r"not set up.*write a plain job"):
+        Arguments(recorded(load))
