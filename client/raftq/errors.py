@@ -55,7 +55,7 @@ class InvalidRequest(RaftqError, ValueError):  # noqa: N818 - public name
 
 
 class NotFound(RaftqError, LookupError):  # noqa: N818 - public name
-    """There is no such task, or no such node."""
+    """There is no such task, schedule or node."""
 
     code = "task_not_found"
 
@@ -251,6 +251,7 @@ _BY_CODE: Final[dict[str, type[RaftqError]]] = {
     "forbidden": PermissionDenied,
     "not_found": ProtocolError,
     "task_not_found": NotFound,
+    "schedule_not_found": NotFound,
     "member_not_found": NotFound,
     "method_not_allowed": ProtocolError,
     "unsupported_media_type": ProtocolError,

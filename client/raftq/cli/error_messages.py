@@ -62,6 +62,7 @@ _ADVICE: Final[dict[str, Advice]] = {
         "see what happened to it, if it is gone: raftq get ID --history, or with its logs: raftq history --id ID."
         " To find a workflow's id: raftq workflows --key-prefix KEY",
     ),
+    "schedule_not_found": Advice(NOTHING, "list them: raftq schedules"),
     "member_not_found": Advice(NOTHING, "list the nodes: raftq cluster"),
     "change_refused": Advice(CONFLICT, "look at the nodes: raftq cluster"),
     "import_refused": Advice(CONFLICT, "see docs/backup.md"),
@@ -98,8 +99,6 @@ def _advice(error: "RaftqError") -> Advice:
         return Advice(OUTCOME_UNKNOWN, next_step)
     if error.code == "store_full" and error.limit_name in _BY_LIMIT:
         return Advice(ERROR, _BY_LIMIT[error.limit_name])
-    if error.code == "task_not_found" and " has no schedule " in error.detail:
-        return Advice(NOTHING, "list them: raftq schedules")
     return _ADVICE.get(error.code, Advice(ERROR))
 
 

@@ -24,6 +24,7 @@ _ALL: Final = (
     Code("forbidden", 403, False, "The token does not allow this"),
     Code("not_found", 404, False, "There is nothing at this address"),
     Code("task_not_found", 404, False, "There is no such task"),
+    Code("schedule_not_found", 404, False, "There is no such schedule"),
     Code("member_not_found", 404, False, "There is no such member of the cluster"),
     Code("method_not_allowed", 405, False, "This address does not accept this method"),
     Code("events_gone", 410, False, "The node no longer retains events this old"),

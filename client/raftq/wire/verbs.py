@@ -263,7 +263,7 @@ _ALL: Final = (
         schedule_documents.GetScheduleRequest,
         schedule_documents.ScheduleInfo,
         "Get a schedule with its next times and unfinished runs",
-        (*_REQUEST_ERRORS, "task_not_found", "unavailable", "value_damaged"),
+        (*_REQUEST_ERRORS, "schedule_not_found", "unavailable", "value_damaged"),
     ),
     VerbSpec(
         "set_schedule",
@@ -281,7 +281,7 @@ _ALL: Final = (
         schedule_documents.PauseScheduleRequest,
         schedule_documents.ScheduleReply,
         "Pause a schedule",
-        (*_SCHEDULE_ERRORS, "task_not_found"),
+        (*_SCHEDULE_ERRORS, "schedule_not_found"),
     ),
     VerbSpec(
         "resume_schedule",
@@ -290,7 +290,7 @@ _ALL: Final = (
         schedule_documents.ResumeScheduleRequest,
         schedule_documents.ScheduleReply,
         "Resume a paused schedule",
-        (*_SCHEDULE_ERRORS, "task_not_found"),
+        (*_SCHEDULE_ERRORS, "schedule_not_found"),
     ),
     VerbSpec(
         "trigger_schedule",
@@ -299,7 +299,7 @@ _ALL: Final = (
         schedule_documents.TriggerScheduleRequest,
         jobs.NewJobReply,
         "Enqueue a run of a schedule now",
-        (*_SCHEDULE_ERRORS, "task_not_found"),
+        (*_SCHEDULE_ERRORS, "schedule_not_found"),
     ),
     VerbSpec(
         "delete_schedule",

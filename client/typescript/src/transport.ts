@@ -20,7 +20,8 @@ const UPLOAD_BYTES_PER_MS = 256;
 const FORGET_BATCH = 500;
 
 /** The node has checked the idempotency key, or would have refused every attempt alike. */
-const DEFINITIVE = ["bad_request", "invalid", "not_found", "task_not_found", "dependency", "too_large"];
+const MISSING = ["not_found", "task_not_found", "schedule_not_found"];
+const DEFINITIVE = ["bad_request", "invalid", "dependency", "too_large", ...MISSING];
 /** Another node may have another tokens file or certificate. */
 const NODE_SPECIFIC = ["unauthenticated", "untrusted_certificate", "protocol_error"];
 

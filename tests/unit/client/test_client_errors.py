@@ -42,6 +42,7 @@ def test_error_classes_are_exported_from_raftq(code):
     [
         ("invalid", raftq.InvalidRequest),
         ("task_not_found", raftq.NotFound),
+        ("schedule_not_found", raftq.NotFound),
         ("dependency", raftq.DependencyError),
         ("too_large", raftq.TooLarge),
         ("unauthenticated", raftq.PermissionDenied),

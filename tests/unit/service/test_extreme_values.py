@@ -246,7 +246,7 @@ async def read_rows(shards: JoinedShards, numbers: list[str]) -> None:
             try:
                 await ask(shards["main"], verb, request)
             except Refusal as refusal:
-                if refusal.code != "task_not_found":
+                if refusal.code not in ("task_not_found", "schedule_not_found"):
                     raise
 
 

@@ -34,6 +34,7 @@ def test_error_codes_keep_status_and_retryability() -> None:
         "forbidden": (403, False),
         "not_found": (404, False),
         "task_not_found": (404, False),
+        "schedule_not_found": (404, False),
         "member_not_found": (404, False),
         "method_not_allowed": (405, False),
         "events_gone": (410, False),

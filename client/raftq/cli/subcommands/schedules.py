@@ -319,7 +319,7 @@ def _apply(
     with invocation.client() as client:
         schedules = client.schedules(path, group=group, key=name)
         if not schedules and group is None:
-            raise NotFound(f"{path} has no schedule that matches")
+            raise NotFound(f"{path} has no schedule that matches", code="schedule_not_found")
         for it in schedules:
             with suppress(NotFound):
                 getattr(client, method)(

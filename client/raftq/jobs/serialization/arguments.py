@@ -138,7 +138,7 @@ class Arguments(Result):
         try:
             for name, type_ in self._types.items():
                 check_hint(type_, name)
-        except Exception as error:  # the marker of an injected parameter can raise anything
+        except Exception as error:  # noqa: BLE001 - an injector's marker can raise anything
             raise TypeError(f"{error}{self._advice}") from error.__cause__
         plain = self._types.items() if self._plain_names else ()
         self._scalar_types = {name: type_ for name, type_ in plain if type_ in _SCALARS}

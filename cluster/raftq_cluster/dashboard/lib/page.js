@@ -8,7 +8,7 @@ import { currentToken, members, queueList, readable, syncClock } from './cluster
 import { poll, yieldToBrowser } from './poll.js'
 import './command.js'
 
-const NOT_FOUND = ['task_not_found', 'not_found']
+const NOT_FOUND = ['task_not_found', 'schedule_not_found', 'not_found']
 
 const noLeader = ({ members: all }) => notice(
   'failed', `${node.id} has no leader: claims and writes are unavailable`,

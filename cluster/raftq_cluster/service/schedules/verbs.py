@@ -82,7 +82,7 @@ class _Access:
 
     def missing(self) -> Refusal:
         which = f"with the key {self._request.key!r}" if self._request.key else "in its code"
-        return Refusal("task_not_found", f"{self._request.queue} has no schedule {which}")
+        return Refusal("schedule_not_found", f"{self._request.queue} has no schedule {which}")
 
     def found(self) -> tuple[wire.Task, StoredSchedule]:
         """Return the task and the schedule that were read. Raises ``Refusal``, or one of ``UNREADABLE``."""
