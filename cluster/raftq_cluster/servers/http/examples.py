@@ -11,6 +11,7 @@ _NOW_MS: Final = 1_800_000_000_000
 _SCHEDULE_NAME: Final[dict[str, Any]] = {"queue": "/shop/report", "key": "acme"}
 _SCHEDULE: Final[dict[str, Any]] = _SCHEDULE_NAME | {
     "group": "acme", "schedule": "0 3 * * *", "timezone": "Asia/Tokyo", "arguments": {"shop": "acme"}, "meta": {},
+    "headers": {"user": "ada"},
     "jitter_ms": 0, "start": None, "end": None, "overlap": True, "priority": 0, "keep_ms": None, "expires_ms": None,
     "history": True, "paused": False, "due": _NOW_MS, "error": "", "set_by": "web", "created": _NOW_MS - 60_000,
     "last_job": "", "undeclared_since": None, "next_times": [], "runs": [],
