@@ -75,6 +75,7 @@ if TYPE_CHECKING:
         Snooze,
         StopWorker,
         Worker,
+        WorkTimeoutError,
     )
     from raftq.workflows import (
         AsyncFlow,
@@ -157,6 +158,7 @@ _EXPORTS: "Final" = {
         "Reject",
         "RetryError",
         "StopWorker",
+        "WorkTimeoutError",
         "Worker",
     ),
     "raftq.workflows": (
@@ -247,6 +249,7 @@ __all__ = [
     "UpdateRejected",
     "UpdateRequest",
     "UpdateUnanswered",
+    "WorkTimeoutError",
     "Worker",
     "Workflow",
     "WorkflowHandle",

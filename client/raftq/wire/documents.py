@@ -270,7 +270,7 @@ class Change(Document):
     With ``max_batch``, the task joins only batches of up to that size, until it moves or a change gives 0. Halve it after a
     batch has failed, to find the task that is at fault.
 
-    With ``complete``, the change is the long form of a completion. It has either ``err``, or any of ``result``,
+    With ``complete``, the change is the long form of a completion. Besides ``result``, it has either ``err``, or any of
     ``job_header``, ``seen`` and ``delay_ms``. The last is how long to keep a job for which the node knows no ``keep``.
 
     ``log`` is as in a delete, and is allowed with ``complete``. It is ignored unless the change ends an attempt.
@@ -405,12 +405,16 @@ class JobCompletion(Document):
     counts as an attempt: it is dead-lettered, or if it is a child, its workflow gets the error. A cancelled job ends as
     cancelled, unless the request also has inserts, docs or logs: then it fails with ``dependency``. To retry a job, change
     it instead. ``log`` is as in a delete.
+
+    ``error_code`` selects the exception that a child raises in its workflow: ``Reject``, ``WorkTimeoutError`` or
+    ``TooLarge``. The default is ``RuntimeError``. The exception's message is the first line of ``error``.
     """
 
     id: Id
     version: Version
     result: Raw | UnsetType = UNSET
     error: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
+    error_code: Literal["", "rejected", "timed_out", "too_large"] = ""
     log: str = ""
 
 

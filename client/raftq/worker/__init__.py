@@ -2,6 +2,7 @@
 
 from raftq.worker.attempt_logs import JobLogHandler
 from raftq.worker.exceptions import FatalWorkerError, Reject, RetryError, Snooze, StopWorker
+from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import Worker
@@ -14,6 +15,7 @@ __all__ = [
     "RetryError",
     "Snooze",
     "StopWorker",
+    "WorkTimeoutError",
     "Worker",
     "WorkerStats",
 ]

@@ -67,7 +67,7 @@ _Interruption = Literal["timeout", "task_cancelled", "lease_end"]
 
 
 class WorkTimeoutError(Exception):
-    """The handler took longer than ``timeout``."""
+    """A handler or job took longer than its ``timeout``. A workflow can catch this from a child."""
 
     def __init__(self, timeout_s: float) -> None:
         super().__init__(f"timed out after {timeout_s:g} s")

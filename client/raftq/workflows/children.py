@@ -25,6 +25,8 @@ from raftq.wire.journal import entries as wire
 from raftq.wire.names import FAILURE_CODES, SHIELD_HEADER, done_queue
 from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.task_logs import LogRecord
+from raftq.worker.exceptions import Reject
+from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.outages import through_outages
 from raftq.workflows.decoded import check_validated_size
 from raftq.workflows.flow import ChildCall
@@ -98,7 +100,7 @@ def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire
         to_raw(result.error or result.meta, MAX_VALUE_BYTES if result.error is None else None)
         ran = (result.began, outcome.at - result.began) if 0 < result.began <= outcome.at else None
         if result.error is not None or has_failed:
-            error = result.error or store_error(RuntimeError(outcome.text))
+            error = result.error or _error_of(result.error_code, outcome.text)
             return wire.Failed(number, error, result.can_resume, ran)
         if result.omitted:
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
@@ -115,3 +117,15 @@ def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire
     else:
         return done
     return wire.Failed(number, store_error(problem))
+
+
+def _error_of(code: str, text: str) -> wire.StoredError:
+    """Return the exception for a child that a node or a worker in another language has failed."""
+    message = text.partition("\n")[0]
+    errors = {
+        "rejected": Reject(),
+        "timed_out": WorkTimeoutError(0),
+        "too_large": TooLarge(message),
+    }
+    stored = store_error(errors.get(code, RuntimeError()))
+    return msgspec.structs.replace(stored, args=[message], text=text)

@@ -59,6 +59,13 @@ async def test_completion_keeps_job_and_its_key_as_the_function_says(keep_ms: in
     assert ("duplicate" in again) == bool(keep_ms)
 
 
+async def test_completion_refuses_error_code_without_error() -> None:
+    async with serving() as node, node.peer() as peer:
+        completion = await claimed(peer, {}) | {"error_code": "rejected"}
+        refused = await peer.ask("POST", "/v1/modify", document={"completions": [completion]})
+    assert refused.code == "invalid"
+
+
 async def test_completion_with_error_dead_letters_job() -> None:
     async with serving() as node, node.peer() as peer:
         completion = await claimed(peer, {"n": 1}) | {"error": "no such file"}

@@ -201,7 +201,7 @@ def test_completion_that_deletes_keeps_its_position_among_the_changes(client: Cl
     assert [task.id for task in changed] == [first.id, second.id]
 
 
-@pytest.mark.parametrize("fields", [{"queue": "/q"}, {"value": 1}, {"err": "e", "result": {}}])
+@pytest.mark.parametrize("fields", [{"queue": "/q"}, {"value": 1}, {"err": "e", "delay_ms": 1}])
 def test_completion_refuses_fields_that_it_would_ignore(
     client: Client, fields: dict[str, Any]
 ) -> None:

@@ -73,6 +73,7 @@ class ChildResult(Struct, omit_defaults=True):
     value: Raw = field(default_factory=lambda: Raw(b"null"))
     meta: Any = None
     error: StoredError | None = None
+    error_code: str = ""  # of a completion, in place of ``error``
     omitted: str = ""
     can_resume: bool = False
     """Whether the child is a workflow that a requeue of its parent can continue."""

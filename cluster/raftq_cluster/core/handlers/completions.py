@@ -97,11 +97,14 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
     task = state.tasks.get(change.id)
     if task is None or task.has_ended():
         return op.Change(change.id, _NO_VERSION)
+    asked = op.ChangeOptions(*change.options)
     if task.is_cancelled():
         # A renewal gives a worker this version, even if it overlooks the cancellation. Its follow-ups assume the outcome.
         has_follow_ups = bool(operation.inserts or operation.more)
         version = _NO_VERSION if has_follow_ups else change.version
-        return op.Change(change.id, version, None, op.DELAY, options=_only_log(change))
+        return op.Change(
+            change.id, version, None, op.DELAY, options=op.ChangeOptions(log=asked.log)
+        )
     row = task.row()
     keep_ms = kept_for_ms(state.docs.functions, _home_of(row), row.optional) or change.ms
     is_claimant = row.version > 0 and row.claimant == (operation.claimant or op.ANONYMOUS)
@@ -113,18 +116,13 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         or task.is_dead_lettered()
     ):
         return as_move(change, row, keep_ms)
-    asked = op.ChangeOptions(*change.options)
     options = op.DeleteOptions(result=asked.result, seen=asked.seen, log=asked.log)
     return op.Delete(change.id, change.version, options)
 
 
-def _only_log(change: op.Change) -> op.ChangeOptions | tuple[()]:
-    log = op.ChangeOptions(*change.options).log
-    return op.ChangeOptions(log=log) if log else ()
-
-
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
     """Return the move for the completion of a task. No other form of a completion needs more permissions, but ``change``."""
+    asked = op.ChangeOptions(*change.options)
     if change.err:
         queue, attempt = dead_letter_queue(_home_of(row)), min(row.attempt + 1, HIGHEST_COUNT)
         return op.Change(
@@ -134,9 +132,8 @@ def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
             op.DELAY,
             attempt=attempt,
             err=change.err,
-            options=_only_log(change),
+            options=op.ChangeOptions(result=asked.result, log=asked.log),
         )
-    asked = op.ChangeOptions(*change.options)
     options = op.ChangeOptions(
         result=asked.result, seen=asked.seen, job_header=asked.job_header, log=asked.log
     )

@@ -44,6 +44,10 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
     )
     if completion.error and completion.result is not UNSET:
         raise Refusal("invalid", "result and error exclude each other", field=path)
+    if completion.error_code:
+        if not completion.error:
+            raise Refusal("invalid", "error_code needs an error", field=path)
+        change.result = Raw(json.encode({"error_code": completion.error_code}))
     if not isinstance(completion.result, UnsetType):
         change.result = Raw(json.encode({"value": completion.result}))
     return change
@@ -51,14 +55,12 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
 
 def check_completion(change: wire.Change, path: str) -> None:
     """Raise ``Refusal`` with ``invalid`` if a change with ``complete`` has a field that would be ignored."""
-    used = wire.Change(
-        id=change.id, version=change.version, err=change.err, complete=True, log=change.log
-    )
+    used = wire.Change(id=change.id, version=change.version, err=change.err, complete=True)
+    used.result, used.log = change.result, change.log
     if not change.err:
-        used.result, used.job_header = change.result, change.job_header
-        used.seen, used.delay_ms = change.seen, change.delay_ms
+        used.job_header, used.seen, used.delay_ms = change.job_header, change.seen, change.delay_ms
     if used != change:
-        detail = "complete allows either err, or result, job_header, seen and delay_ms"
+        detail = "complete allows result, and either err, or job_header, seen and delay_ms"
         raise Refusal("invalid", detail, field=path)
 
 
