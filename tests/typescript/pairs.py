@@ -62,8 +62,10 @@ _declare("expiring", {"pool": "nobody"}, keep="7d", expires="1ms")
 async def parent(flow: raftq.AsyncFlow, queue: str, ending: str, value: Any) -> Any:
     try:
         return await flow.child(app.functions[queue], ending, value)
-    except Exception as error:  # noqa: BLE001 - its class depends on the language
-        return "caught: no paper" if "no paper" in str(error) else "caught"
+    except (raftq.Reject, raftq.WorkTimeoutError, RuntimeError) as error:
+        return f"{type(error).__name__}: {str(error).removeprefix('Error: ')}"
+    except raftq.TooLarge:
+        return "TooLarge"
 
 
 class PythonProducer:

@@ -44,6 +44,6 @@ def test_tsc_refuses_wrong_calls_and_accepts_what_python_writes(project: Project
     project.run(
         "raftq schema tests.support.apps.catalog | json2ts > catalog.d.ts;"
         "raftq schema tests.support.apps.written | json2ts > written_types.d.ts;"
-        f"{TSC} calls.ts written.ts pairs.ts failover.ts",
+        f"{TSC} calls.ts written.ts pairs.ts failover.ts contract.ts",
         PYTHONPATH=str(ROOT),
     )

@@ -31,8 +31,8 @@ export function batched<T, R>(send: (items: T[]) => Promise<R>): (item: T) => Pr
 }
 
 /** Returns a function that starts each action once the earlier ones have settled. */
-export function serial(): (action: () => Promise<void>) => Promise<void> {
-  let last = Promise.resolve();
+export function serial(): <T>(action: () => Promise<T>) => Promise<T> {
+  let last: Promise<unknown> = Promise.resolve();
   return (action) => {
     const done = last.then(action);
     last = done.catch(() => {});

@@ -161,7 +161,8 @@ export class Client<App = AnyApp> {
 
   /**
    * Runs the jobs of an external function until `options.stop` aborts and the running jobs have ended. The worker
-   * outlasts outages. It rejects only if it cannot claim at all, for example without the permission.
+   * outlasts outages. It rejects if it cannot claim at all, for example without the permission, and with the code
+   * `handler_stuck` if any handler of the process ignores its timeout. Then exit, because nothing else stops it.
    */
   async work<F extends Names<App, "external">>(
     name: F,

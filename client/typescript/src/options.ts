@@ -14,6 +14,7 @@ export const WORK = [
   "stop",
   "drainMs",
   "logger",
+  "onError",
 ] as const;
 
 /** Throws a `TypeError` for an option that is not in `names`. A call compiles only if `names` has all those of `T`. */

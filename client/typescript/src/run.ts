@@ -20,6 +20,10 @@ const MAX_EMIT_CHUNKS = 500;
 const MAX_EMIT_BYTES = 256 * 1024;
 const EMIT_MS = 50;
 const PROGRESS_MS = 1_000;
+const STUCK_MS = 10_000; // after a timeout
+const MAX_ALONE_WAIT_MS = 60_000; // a suspect then runs beside the slow jobs, because its wait holds back all claims
+const MAX_INCOMPATIBLE_MS = 3_600_000; // a deploy is over by then
+const NOT_A_JOB = "was started as a workflow, which only a Python worker can run";
 const UNSTORABLE = "the handler has run, but its outcome cannot be stored";
 
 /** What a run needs from its worker. Requests outlast outages, and a reply can also list the tasks of other runs. */
@@ -30,12 +34,16 @@ export interface Services {
   renew(task: wire.Target, leaseMs?: number): Promise<wire.RenewReply>;
   inUploadTurn(upload: () => Promise<void>): Promise<void>;
   warn(message: string): void;
+  onStuck(detail: string): void;
 }
 
+type ErrorCode = wire.JobCompletion["error_code"];
 type Value = ReturnType<typeof snapshot>;
-type Outcome = { result: Value } | { error: unknown } | { release: true };
+type Outcome = { result: Value } | { error: unknown; code?: ErrorCode } | { change: Partial<wire.Change> };
+const RELEASE = { change: { delay_ms: 0 } };
 
 export class Run {
+  isStuck = false; // the handler has ignored its timeout
   readonly #task: wire.Task;
   readonly #services: Services;
   readonly #controller = new AbortController();
@@ -55,9 +63,10 @@ export class Run {
     this.#keepLease(performance.now(), (task.at - Date.now()) / 3);
   }
 
-  /** Runs the job once `previous` has ended. Never rejects. */
-  async execute(onHandled: () => void, previous?: Promise<void>): Promise<void> {
-    const outcome = await this.#callHandler(previous);
+  /** Runs the job once `previous` has ended, and a suspect once it `isAlone`. Never rejects. */
+  async execute(onHandled: () => void, previous?: Promise<void>, isAlone?: () => boolean): Promise<void> {
+    await previous;
+    const outcome = (await this.#beforeStart(isAlone)) ?? (await this.#callHandler());
     onHandled();
     this.#phase = "flushing";
     clearTimeout(this.#timers.get("timeout"));
@@ -81,33 +90,57 @@ export class Run {
     this.#abandoned.resolve();
   }
 
-  async #callHandler(previous?: Promise<void>): Promise<Outcome> {
+  /** Returns the outcome of a task that must not start. Its first claim does not count, so that it can still expire. */
+  async #beforeStart(isAlone?: () => boolean): Promise<Outcome | undefined> {
+    const { kind, claims, expired_leases = 0 } = this.#task;
+    const { stop, attempts } = this.#services.options;
+    const unclaim = { delay_ms: 0, expired_leases, reset_claims: claims === 1 };
+    if (kind === "workflow") {
+      this.#warn(NOT_A_JOB);
+      return { change: { ...unclaim, ...incompatible(this.#task, attempts) } };
+    }
+    const mayStart = () => !stop?.aborted && !this.#controller.signal.aborted;
+    if (isAlone && mayStart()) {
+      this.#warn(`runs alone in this process, because ${expired_leases} consecutive leases have expired`);
+      // If another job crashes the process during the wait, that only restores the count.
+      await this.#write(() => this.#change({ expired_leases: expired_leases - 1 }));
+      const deadline = performance.now() + MAX_ALONE_WAIT_MS;
+      while (mayStart() && !isAlone() && performance.now() < deadline) await sleep(20);
+      await this.#write(() => this.#change({ expired_leases }));
+    }
+    return mayStart() ? undefined : { change: unclaim };
+  }
+
+  async #callHandler(): Promise<Outcome> {
     const { handler } = this.#services;
-    const { timeoutMs } = this.#services.options;
+    const { timeoutMs = 0 } = this.#services.options;
     const { signal } = this.#controller;
     const args = this.#task.value;
+    const timedOut = `timed out after ${timeoutMs / 1_000} s`;
     try {
-      await previous;
-      signal.throwIfAborted();
       if (typeof args !== "object" || !args || Array.isArray(args))
         throw new Reject("the job's value is not a JSON object");
-      if (timeoutMs) {
-        this.#setTimer("timeout", timeoutMs, () => {
-          this.#warn("has timed out, and keeps its slot until its handler ends");
-          this.abort("timed_out", `timed out after ${timeoutMs / 1_000} s`);
-        });
-      }
+      if (timeoutMs) this.#setTimer("timeout", timeoutMs, () => this.#timeOut(timedOut));
       const result = await Promise.race([handler(args, this.#runningJob()), this.#abandoned.promise]);
       signal.throwIfAborted();
       try {
         return { result: snapshot(result) };
       } catch (cause) {
-        return unstorable(cause);
+        return this.#withoutResult(cause);
       }
     } catch (error) {
       if (!signal.aborted) return { error };
-      return hasCode(signal.reason, "timed_out") ? { error: signal.reason } : { release: true };
+      return hasCode(signal.reason, "timed_out") ? { error: new RetryError(timedOut), code: "timed_out" } : RELEASE;
     }
+  }
+
+  #timeOut(detail: string): void {
+    this.abort("timed_out", detail);
+    this.#setTimer("timeout", STUCK_MS, () => {
+      this.isStuck = true;
+      this.#warn("ignores its timeout, so all workers of this process stop");
+      this.#services.onStuck(`job ${this.#task.id} has ${detail}, and only the end of this process stops its handler`);
+    });
   }
 
   #runningJob(): RunningJob {
@@ -151,6 +184,21 @@ export class Run {
     this.#keepLease(sentAt);
   }
 
+  /** Changes the task within its lease, and returns whether that has succeeded. Never rejects. */
+  async #change(fields: Partial<wire.Change>): Promise<boolean> {
+    const { id, version, cancelled } = this.#task;
+    if (this.#isLost || cancelled) return false;
+    try {
+      const { changed } = await this.#services.modify({ changes: [{ id, version, ...fields }] });
+      this.#task.version = changed.find((task) => task.id === id)!.version;
+      return true;
+    } catch (error) {
+      if (hasCode(error, "dependency")) await this.#renew().catch(() => this.#lose());
+      else this.#warn(`could not be updated: ${error}`);
+      return false;
+    }
+  }
+
   #lose(): void {
     if (this.#isLost) return;
     this.#isLost = true;
@@ -169,18 +217,10 @@ export class Run {
 
   async #storeProgress(): Promise<void> {
     const progress = this.#progress;
-    if (!progress || progress.isStored || this.#isLost || this.#task.cancelled) return;
+    if (!progress || progress.isStored) return;
     // A change would reset `expired_leases`, and a job that crashes its workers would then never be dead-lettered.
-    const { id, version, expired_leases } = this.#task;
     const job_header = { ...(this.#task.job_header as object), progress: progress.value };
-    try {
-      const { changed } = await this.#services.modify({ changes: [{ id, version, job_header, expired_leases }] });
-      this.#task.version = changed.find((task) => task.id === id)!.version;
-      progress.isStored = true;
-    } catch (error) {
-      if (hasCode(error, "dependency")) await this.#renew();
-      else this.#warn(`could not store its progress: ${error}`);
-    }
+    progress.isStored = await this.#change({ job_header, expired_leases: this.#task.expired_leases });
   }
 
   #emit(chunk: Value): void {
@@ -221,19 +261,20 @@ export class Run {
 
   // The outcome
 
-  async #commit(outcome: Outcome): Promise<void> {
+  async #commit(outcome: Outcome, isFallback = false): Promise<void> {
     this.#stopTimers();
-    if (this.#output.error && "result" in outcome) outcome = { error: this.#output.error };
-    if ("error" in outcome && !(outcome.error instanceof Snooze)) this.#warn(`has failed: ${errorText(outcome.error)}`);
+    const hasReturned = "result" in outcome || ("change" in outcome && outcome.change.complete);
+    if (this.#output.error && hasReturned) outcome = { error: this.#output.error };
+    if ("error" in outcome && !(outcome.error instanceof Snooze)) this.#report(outcome.error);
     const leaseMs = this.#task.at - this.#task.modified!;
     const waitForRoomUntil = performance.now() + leaseMs / 3;
-    for (let isFallback = false; !this.#isLost;) {
+    while (!this.#isLost) {
       // A renewal during the upload would change the version that the commit expects.
       const uploadMs = uploadTimeMs(resultBytes(outcome));
       if (uploadMs) await this.#renew(Math.max(leaseMs, uploadMs));
       if (this.#isLost) return;
       const { cancelled } = this.#task;
-      if (cancelled) outcome = { release: true };
+      if (cancelled) outcome = RELEASE;
       try {
         await this.#services.modify(this.#modification(outcome), resultBytes(outcome));
         return;
@@ -247,21 +288,38 @@ export class Run {
           await this.#renew(); // tells a cancelled job from a lost one
           if (!this.#task.cancelled) this.#lose();
         } else if (hasCode(error, "too_large", "invalid", "bad_request") && !isFallback) {
-          this.#warn(`has failed, because the node refuses its outcome: ${error}`);
-          outcome = unstorable(error);
-          isFallback = true;
+          return this.#commit("result" in outcome ? this.#withoutResult(error) : unstorable(error), true);
         } else throw error;
       }
     }
+  }
+
+  /** A result that cannot be stored fails its job only if a caller or a workflow could read it. */
+  #withoutResult(cause: unknown): Outcome {
+    if (this.#task.keep_ms || this.#task.parent) return unstorable(cause);
+    return { change: { complete: true, result: { omitted: errorText(cause).split("\n")[0] } } };
+  }
+
+  #isLastAttempt(error: unknown): boolean {
+    const { attempts = 20 } = this.#services.options;
+    return error instanceof Reject || (attempts > 0 && (this.#task.attempt ?? 0) + 1 >= attempts);
+  }
+
+  #report(error: unknown): void {
+    const [job, isLast] = [this.#runningJob(), this.#isLastAttempt(error)];
+    const when = `in attempt ${job.attempt + 1}`;
+    this.#warn(`has failed ${isLast ? `permanently ${when}` : `${when}, and will be retried`}: ${errorText(error)}`);
+    const callHook = async () => this.#services.options.onError?.(error, job, isLast);
+    callHook().catch((cause) => this.#warn(`could not be reported to onError: ${errorText(cause)}`));
   }
 
   #modification(outcome: Outcome): wire.ModifyRequest {
     const { id, version, claims, attempt = 0 } = this.#task;
     const target = { id, version, log: this.#log.text() };
     if ("result" in outcome) return { completions: [{ ...target, result: outcome.result.value }] };
-    if ("release" in outcome) return { changes: [{ ...target, delay_ms: 0 }] };
+    if ("change" in outcome) return { changes: [{ ...target, ...outcome.change }] };
 
-    const { error } = outcome;
+    const { error, code = error instanceof Reject ? "rejected" : undefined } = outcome;
     if (error instanceof Snooze) {
       const reason = snoozeReason(error);
       const scope = error.scope === "job" ? {} : { snooze: error.scope, snooze_reason: reason };
@@ -272,9 +330,8 @@ export class Run {
         emits: keepsOutput && this.#output.offset ? [{ ...this.#streamEnd(), mark: "keep" }] : [],
       };
     }
-    const { attempts = 20, backoff: { baseMs = 1_000, maxMs = 3_600_000 } = {} } = this.#services.options;
-    const isLast = error instanceof Reject || (attempts > 0 && attempt + 1 >= attempts);
-    if (isLast) return { completions: [{ ...target, error: errorText(error) }] };
+    if (this.#isLastAttempt(error)) return { completions: [{ ...target, error: errorText(error), error_code: code }] };
+    const { baseMs = 1_000, maxMs = 3_600_000 } = this.#services.options.backoff ?? {};
     const delayMs = (error instanceof RetryError ? error.delayMs : undefined) ?? backoffMs(attempt, baseMs, maxMs);
     return { changes: [{ ...target, attempt: attempt + 1, err: errorText(error), delay_ms: wholeMs(delayMs) }] };
   }
@@ -317,5 +374,15 @@ function resultBytes(outcome: Outcome): number {
 
 /** A retry would repeat the work and fail in the same way. */
 function unstorable(cause: unknown): Outcome {
-  return { error: new Reject(UNSTORABLE, { cause }) };
+  return { error: new Reject(UNSTORABLE, { cause }), code: hasCode(cause, "too_large") ? "too_large" : "rejected" };
+}
+
+/** Leaves a workflow to other workers, as Python's do: a deploy may be turning the function into a workflow. */
+function incompatible({ queue, modified = 0, job_header = {} }: wire.Task, attempts?: number): Partial<wire.Change> {
+  const { incompatible_since: stored, ...header } = job_header as Record<string, unknown>;
+  const since = Number.isSafeInteger(stored) ? (stored as number) : modified;
+  const change = { reason_code: "incompatible", err: `the job ${NOT_A_JOB}`, job_header: header } as const;
+  if (modified - since >= MAX_INCOMPATIBLE_MS && attempts !== 0) return { ...change, queue: `${queue}/err` };
+  const delay_ms = Math.min(Math.max(modified - since, 1_000), 60_000);
+  return { ...change, delay_ms, job_header: { ...header, incompatible_since: since } };
 }

@@ -4,17 +4,19 @@ import { Reject, RetryError, type Snooze } from "./errors.ts";
 import type { LogLevel } from "./types.ts";
 
 const MAX_ERROR_BYTES = 16 * 1024;
-const MAX_CAUSES = 8; // causes can form a cycle
+const MAX_CAUSES = 8;
 const MAX_REASON_BYTES = 200;
 const MAX_MESSAGE_CHARS = 500;
 const MAX_LOG_BYTES = 4_096 - 40; // leaves room for the count of dropped lines
 
 /** Returns a headline with the chain of causes, and the stacks. It omits other properties, which can hold secrets. */
 export function errorText(error: unknown): string {
-  const chain = [error];
-  for (let link = error; link instanceof Error && link.cause !== undefined && chain.length < MAX_CAUSES;) {
-    chain.push((link = link.cause));
+  const errors = new Set([error]); // the loop also visits those that it adds
+  for (const link of errors) {
+    const causes = link instanceof Error ? [link instanceof AggregateError ? link.errors : [], link.cause].flat() : [];
+    for (const cause of causes) if (cause !== undefined && errors.size < MAX_CAUSES) errors.add(cause);
   }
+  const chain = [...errors];
   const stacks = chain.flatMap((link) => (link instanceof Error && !isDeliberate(link) && link.stack) || []);
   return truncate([chain.map(headline).join("; caused by "), ...stacks].join("\n\n"), MAX_ERROR_BYTES);
 }
@@ -25,7 +27,13 @@ function isDeliberate(error: Error): boolean {
 
 function headline(error: unknown): string {
   if (!(error instanceof Error)) return inspect(error, { depth: 0, breakLength: Infinity });
-  return isDeliberate(error) ? error.message : `${error.name}: ${error.message}`;
+  return isDeliberate(error) ? error.message : Error.prototype.toString.call(error);
+}
+
+/** Indents further lines and escapes control characters, so that a job's data cannot forge a line of a log. */
+export function printable(text: string): string {
+  const escape = (char: string) => (char === "\n" ? "\n  " : `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`);
+  return text.replace(/[\p{Cc}\p{Bidi_Control}\p{Zl}\p{Zp}]/gu, escape);
 }
 
 export function snoozeReason(snooze: Snooze): string | undefined {

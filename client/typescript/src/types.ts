@@ -86,7 +86,7 @@ export interface WorkOptions {
   attempts?: number | undefined;
   /** The longest delay before the first retry (default: 1,000), which doubles up to `maxMs` (default: an hour). */
   backoff?: { baseMs?: number; maxMs?: number } | undefined;
-  /** Aborts `job.signal`, and fails the attempt. The job keeps its slot until the handler ends. Default: no limit. */
+  /** Aborts `job.signal`, and fails the attempt. A handler that runs 10 s longer stops all workers. Default: none. */
   timeoutMs?: number | undefined;
   /** A handler must not block the event loop for this long. Default: 30,000. */
   leaseMs?: number | undefined;
@@ -96,6 +96,8 @@ export interface WorkOptions {
   drainMs?: number | undefined;
   /** Gets failed attempts, lost leases and outages. Default: `console`. */
   logger?: { warn(message: string): void } | undefined;
+  /** Gets the error of each failed attempt, for an error tracker. `isLast` says that no retry follows. Not awaited. */
+  onError?: ((error: unknown, job: RunningJob, isLast: boolean) => unknown) | undefined;
 }
 
 export type LogLevel = "DEBUG" | "INFO" | "WARNING" | "ERROR" | "CRITICAL";

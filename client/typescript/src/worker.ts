@@ -2,13 +2,17 @@
 //
 // A slot is free once its handler has ended, so the next claim overlaps the commit (`scripts/bench.d/typescript.py`).
 // If commits fall behind, claims wait for them.
+//
+// A crash lets the leases of all jobs in the process expire. So a job with several expired leases is a suspect, and
+// runs alone: all workers of the process stop claiming until it has ended, and release further suspects.
 import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { setImmediate } from "node:timers/promises";
 import { batched, serial } from "./batch.ts";
-import { hasCode } from "./errors.ts";
+import { hasCode, RaftqError } from "./errors.ts";
 import { checkOptions, WORK } from "./options.ts";
 import { Run, type Services } from "./run.ts";
+import { printable } from "./text.ts";
 import { abortable, checkRange, MAX_TIMER_MS, sleep, wholeMs } from "./time.ts";
 import { LONG_POLL_MS, type Transport } from "./transport.ts";
 import type { Handler, WorkOptions } from "./types.ts";
@@ -17,16 +21,22 @@ import type * as wire from "./wire.ts";
 const MAX_CLAIM = 100;
 const MAX_BATCHED_BYTES = 8 * 1024; // so that a full batch does not wait behind large requests
 const CLEANUP_MS = 1_000; // after the drain, for aborted handlers to end
+const SUSPECT_EXPIRED_LEASES = 2;
+
+const workers = new Set<Worker>();
+let suspectEnded: Promise<void> | undefined;
 
 export class Worker {
   readonly #transport: Transport;
   readonly #claimant: string;
   readonly #queue: string;
-  readonly #options: WorkOptions;
+  readonly #options: WorkOptions & { stop: AbortSignal };
   readonly #services: Services;
   readonly #runs = new Set<Run>();
   readonly #latestRuns = new Map<string, Promise<void>>(); // by job id
   readonly #halt = new AbortController(); // ends all requests
+  readonly #failure = new AbortController(); // stops the worker with an error
+  #poll?: AbortController; // ends the current claim
   #busySlots = 0;
   #wake = () => {};
 
@@ -40,7 +50,7 @@ export class Worker {
     this.#transport = transport;
     this.#claimant = claimant;
     this.#queue = queue;
-    this.#options = options;
+    this.#options = { ...options, stop: AbortSignal.any([this.#failure.signal, options.stop ?? []].flat()) };
     setMaxListeners(0, this.#halt.signal);
 
     const modify = (parts: wire.ModifyRequest[]) =>
@@ -55,55 +65,64 @@ export class Worker {
     const renewInBatch = batched(renew);
     this.#services = {
       handler,
-      options,
+      options: this.#options,
       modify: (part, bytes = 0) => (bytes > MAX_BATCHED_BYTES ? modify([part]) : modifyInBatch(part)),
       renew: (task, leaseMs) => (leaseMs ? renew([task], leaseMs) : renewInBatch(task)),
       inUploadTurn: serial(),
-      warn: (message) => (options.logger ?? console).warn(`raftq ${queue}: ${message}`),
+      warn: (message) => (options.logger ?? console).warn(`raftq ${queue}: ${printable(message)}`),
+      onStuck: (detail) => {
+        for (const worker of workers) worker.#failure.abort(new RaftqError("handler_stuck", detail));
+        this.#wake();
+      },
     };
   }
 
   async run(): Promise<void> {
     const { concurrency = 10, stop } = this.#options;
+    stop.onabort = () => this.#poll?.abort();
+    workers.add(this);
     try {
-      while (!stop?.aborted) {
+      while (!stop.aborted) {
         const free = Math.floor(Math.min(concurrency - this.#busySlots, 2 * concurrency - this.#runs.size));
-        if (free) {
-          for (const task of await this.#claim(Math.min(free, MAX_CLAIM))) this.#start(task);
+        if (suspectEnded) {
+          await abortable(suspectEnded, stop);
+        } else if (free) {
+          this.#poll = new AbortController();
+          for (const task of await this.#claim(Math.min(free, MAX_CLAIM), this.#poll.signal)) this.#start(task);
+          this.#poll = undefined;
         } else {
           await abortable(new Promise<void>((resolve) => (this.#wake = resolve)), stop);
           await setImmediate(); // slots often become free together
         }
       }
     } catch (error) {
-      if (!stop?.aborted) throw error;
+      if (!stop.aborted) throw error;
     } finally {
       await this.#drain();
+      workers.delete(this);
     }
+    // The first rejection usually ends the process, so it waits until the other workers have drained.
+    while ([...workers].some((worker) => worker.#failure.signal.aborted)) await sleep(20);
+    this.#failure.signal.throwIfAborted();
   }
 
-  async #claim(limit: number): Promise<wire.Task[]> {
-    const { stop, leaseMs } = this.#options;
-    const claim = { claimant: this.#claimant, queues: [this.#queue], limit, lease_ms: wholeMs(leaseMs) };
+  async #claim(limit: number, signal: AbortSignal): Promise<wire.Task[]> {
+    const claim = { claimant: this.#claimant, queues: [this.#queue], limit, lease_ms: wholeMs(this.#options.leaseMs) };
     const idempotencyKey = randomUUID();
-    let tasks: wire.Task[] = [];
     try {
       const poll = { ...claim, wait_ms: LONG_POLL_MS };
-      ({ tasks } = await this.#post<wire.ClaimReply>("/v1/claim", poll, stop, idempotencyKey));
+      return (await this.#post<wire.ClaimReply>("/v1/claim", poll, signal, idempotencyKey)).tasks;
     } catch (error) {
-      if (stop?.aborted) {
+      if (signal.aborted) {
         // The aborted claim may just have been granted. Its key returns those jobs, which would wait for their leases.
         const replay = { ...claim, wait_ms: 1 };
-        ({ tasks } = await this.#transport.call<wire.ClaimReply>("POST", "/v1/claim", replay, { idempotencyKey }));
-      } else if (hasCode(error, "store_full")) await sleep(1_000, stop);
-      else throw error;
+        const reply = this.#transport.call<wire.ClaimReply>("POST", "/v1/claim", replay, { idempotencyKey });
+        return (await reply.catch(() => ({ tasks: [] }))).tasks;
+      }
+      if (!hasCode(error, "store_full")) throw error;
+      await sleep(1_000, this.#options.stop);
+      return [];
     }
-    const isWorkflow = tasks.some((task) => task.kind === "workflow");
-    if (!stop?.aborted && !isWorkflow) return tasks;
-    const release = { claimant: this.#claimant, changes: tasks.map(unclaim) };
-    if (tasks.length) await this.#transport.call("POST", "/v1/modify", release);
-    if (isWorkflow) throw new TypeError(`${this.#queue} is a workflow, which only a Python worker can run`);
-    return [];
   }
 
   #start(task: wire.Task): void {
@@ -113,18 +132,25 @@ export class Worker {
       this.#busySlots--;
       this.#wake();
     };
+    const isSuspect = (task.expired_leases ?? 0) >= SUSPECT_EXPIRED_LEASES;
+    const isAlone = () => [...workers].every((it) => !it.#poll && it.#runs.size === (it === this ? 1 : 0));
+    if (isSuspect && suspectEnded) run.abort("shutdown", "another suspect runs first");
     // After a lost lease, the worker can get a job that it is still running. The new run then waits for the old one.
-    const ended = run.execute(freeSlot, this.#latestRuns.get(task.id)).finally(() => {
+    const ended = run.execute(freeSlot, this.#latestRuns.get(task.id), isSuspect ? isAlone : undefined).finally(() => {
       this.#runs.delete(run);
       if (this.#latestRuns.get(task.id) === ended) this.#latestRuns.delete(task.id);
       this.#wake();
     });
     this.#runs.add(run);
     this.#latestRuns.set(task.id, ended);
+    if (isSuspect && !suspectEnded) {
+      suspectEnded = ended.finally(() => (suspectEnded = undefined));
+      for (const worker of workers) worker.#poll?.abort();
+    }
   }
 
   async #drain(): Promise<void> {
-    await this.#waitForRuns(this.#options.drainMs ?? 20_000);
+    await this.#waitForRuns(this.#options.drainMs ?? 20_000, () => [...this.#runs].every((run) => run.isStuck));
     for (const run of this.#runs) run.abort("shutdown", "the worker is stopping");
     await this.#waitForRuns(CLEANUP_MS);
     for (const run of this.#runs) run.abandon();
@@ -132,11 +158,11 @@ export class Worker {
     this.#halt.abort(new Error("the worker has stopped"));
   }
 
-  async #waitForRuns(timeoutMs: number): Promise<void> {
-    if (!this.#runs.size) return;
+  async #waitForRuns(timeoutMs: number, isDone = () => !this.#runs.size): Promise<void> {
+    if (isDone()) return;
     const { promise, resolve } = Promise.withResolvers<void>();
     const timer = setTimeout(resolve, timeoutMs);
-    this.#wake = () => this.#runs.size || resolve();
+    this.#wake = () => isDone() && resolve();
     await promise;
     clearTimeout(timer);
   }
@@ -146,9 +172,4 @@ export class Worker {
     const request = { claimant: this.#claimant, ...fields };
     return this.#transport.persist("POST", path, request, { signal, idempotencyKey }, onOutage);
   }
-}
-
-/** Releases a task that has not started. Its first claim does not count, so that it can still expire. */
-function unclaim({ id, version, claims, expired_leases }: wire.Task): wire.Change {
-  return { id, version, delay_ms: 0, expired_leases, reset_claims: claims === 1 };
 }

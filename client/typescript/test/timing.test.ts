@@ -23,6 +23,7 @@ function start(handler: Handler, onWrite = (_: wire.ModifyRequest): unknown => 0
     options: {},
     inUploadTurn,
     warn() {},
+    onStuck() {},
     async modify(request) {
       writes.push(request);
       await onWrite(request);

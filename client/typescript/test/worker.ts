@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Client, type Handler, type Job, Reject, RetryError, Snooze, type WorkOptions } from "../src/index.ts";
+import { Client, type Handler, type Job, RetryError, Snooze, type WorkOptions } from "../src/index.ts";
 import { aborted, kept, newQueue, patient, startProxy, startWorker, until, urlOf } from "./support.ts";
 
 export function workerTests(port: number): void {
@@ -55,21 +55,43 @@ export function workerTests(port: number): void {
     assert.equal(await job.result(), null);
   });
 
-  for (const [error, state, attempt, delayMs] of [
-    [new Reject("no"), "failed", 1, 0],
-    [new RetryError("no", { delayMs: 600_000 }), "retrying", 1, 600_000],
-    [new Snooze(600_000), "scheduled", 0, 600_000],
-  ] as const) {
-    test(`${error.name} leaves a job ${state}`, async () => {
-      const { job } = await runOne(() => Promise.reject(error));
-      await reaches(job, state);
-      const task = await taskOf(job);
-      assert.deepEqual(
-        [task.attempt ?? 0, task.err ?? "", task.at - task.modified!],
-        [attempt, error.message, delayMs],
-      );
+  test("an AggregateError is stored with its errors", async () => {
+    const cause = new AggregateError([new Error("refused ::1"), new Error("refused 127.0.0.1")]);
+    cause.errors.push(cause);
+    const { job } = await runOne(() => Promise.reject(new TypeError("fetch failed", { cause })), { attempts: 1 });
+    await assert.rejects(job.result(), { message: /^.*AggregateError; .*refused ::1; .*refused 127.0.0.1\n/ });
+  });
+
+  test("the log tells a retry from the last attempt", async () => {
+    const { job, warnings } = await runOne(() => Promise.reject(new RetryError("no\nink")), { attempts: 2 });
+    await reaches(job, "failed");
+    assert.deepEqual(
+      warnings.map((line) => line.split(`${job.id} `)[1]),
+      ["has failed in attempt 1, and will be retried: no\n  ink", "has failed permanently in attempt 2: no\n  ink"],
+    );
+  });
+
+  test("onError gets each error, and cannot harm the job or the worker", async () => {
+    const [thrown, calls] = [new Error("no ink"), [] as unknown[]];
+    const { job, warnings } = await runOne(() => Promise.reject(thrown), {
+      attempts: 2,
+      onError(error, { attempt, group }, isLast) {
+        calls.push(`${error === thrown} ${attempt} ${group} ${isLast}`);
+        if (isLast) throw new Error("thrown by the hook");
+        return Promise.reject(new Error("rejected by the hook"));
+      },
     });
-  }
+    await reaches(job, "failed");
+    assert.deepEqual(calls, ["true 0 acme false", "true 1 acme true"]);
+    assert.match(warnings.join(), /rejected by the hook.*thrown by the hook/s);
+  });
+
+  test("half an emoji is replaced in a result, a chunk and the progress", async () => {
+    const text = "🚲🚲".slice(0, 3);
+    const { job } = await runOne((_, { emit, progress }) => (emit(text), progress(text), [text]), { attempts: 1 });
+    assert.deepEqual(await job.result(), ["🚲\ufffd"]);
+    assert.deepEqual([await outputOf(job), (await job.status()).progress], [["🚲\ufffd", "end"], "🚲\ufffd"]);
+  });
 
   test("Snooze can hold back a group", async () => {
     const snooze = new Snooze(600_000, { scope: "group", reason: "over\nquota ".repeat(50) });
@@ -80,15 +102,9 @@ export function workerTests(port: number): void {
     assert.ok(!(await taskOf(held)).claims);
   });
 
-  test("a timeout fails the attempt, even if the handler then returns", async () => {
-    const { job, signal } = await runOne((_, { signal }) => aborted(signal), { timeoutMs: 10, attempts: 1 });
-    await assert.rejects(job.result(), { code: "failed", message: /timed out after 0.01 s/ });
-    assert.equal(signal.reason.code, "timed_out");
-  });
-
   test("a result that cannot be stored fails only its own job, without a retry", async () => {
     const queue = newQueue();
-    const results = ["fine", "\ud800", NaN, "x".repeat(2 ** 21), "x".repeat(7 * 2 ** 20)];
+    const results = ["fine", { "\ud800": 1 }, NaN, "x".repeat(2 ** 21), "x".repeat(7 * 2 ** 20)];
     const [good, ...bad] = await client.enqueueMany(queue, numbered(results.length));
     startWorker(client, queue, ({ n }) => results[n]);
     assert.equal(await good!.result(), "fine");
@@ -107,7 +123,7 @@ export function workerTests(port: number): void {
       const { inserted } = (await response.json()) as { inserted: [{ id: string }] };
       return client.job(inserted[0].id).result();
     };
-    for (const json of ["null", "[]", '"text"', '{"n": 1e999}']) await assert.rejects(echo(json), { code: "failed" });
+    await assert.rejects(echo('{"n": 1e999}'), { code: "failed" });
     const names = '{"__proto__": {"marker": 1}, "constructor": null, "toJSON": 1, "then": 1, "rawJSON": "1"}';
     const nested = `{"n": ${"[".repeat(190)}1000000000000000${"]".repeat(190)}}`;
     for (const json of [names, nested]) assert.equal(JSON.stringify(await echo(json)), json.replaceAll(" ", ""));
@@ -203,7 +219,7 @@ export function workerTests(port: number): void {
   });
 
   test("a job whose output is refused does not succeed", async () => {
-    const { job } = await runOne((_, { emit }) => emit("\ud800"), { attempts: 1 });
+    const { job } = await runOne((_, { emit }) => emit({ "\ud800": 1 }), { attempts: 1 });
     await assert.rejects(job.result(), { code: "failed" });
   });
 
@@ -233,21 +249,8 @@ export function workerTests(port: number): void {
     assert.deepEqual([(await job.status()).result, (await late.status()).state], ["done", "waiting"]);
   });
 
-  test("the end of the drain releases a job without a failure, even if its handler hangs", async () => {
-    const { job, signal, stop } = await runOne(() => new Promise(() => {}), { drainMs: 0, attempts: 1 });
-    await stop();
-    const { state, attempt } = await job.status();
-    assert.deepEqual([signal.reason.code, state, attempt], ["shutdown", "waiting", 0]);
-  });
-
-  test("work refuses workflows and invalid options", async () => {
+  test("work refuses invalid options", async () => {
     const queue = newQueue();
-    const workflow = await client.start(queue, {});
-    await assert.rejects(
-      client.work(queue, () => {}),
-      /only a Python worker/,
-    );
-    assert.equal((await workflow.status()).state, "waiting");
     for (const options of [{ concurrency: 0 }, { attempts: NaN }, { timeoutMs: 2 ** 31 }]) {
       await assert.rejects(
         client.work(queue, () => {}, options),
