@@ -32,7 +32,7 @@ from raftq.worker.deadlines import Limit
 from raftq.worker.error_text import frames_of
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import TaskRun, WorkerServices
-from raftq.worker.handlers import Context
+from raftq.worker.handlers import Context, channel_of
 from raftq.worker.interrupts import InterruptibleCall, call_directly
 from raftq.worker.queue_config import QueueConfig
 
@@ -150,6 +150,7 @@ class BatchCall:
             error = _for_several_groups(error)
         outcomes = work.result() if error is None else [error] * len(self._called)
         for context, outcome in zip(self._called, outcomes, strict=True):
+            channel_of(context).was_stop_seen |= self._interruptible.was_caught
             self._end(context, outcome)
         self._work = None  # it would keep an exception, and so the handler's variables, in a cycle
 

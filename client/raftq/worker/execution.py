@@ -442,9 +442,11 @@ class TaskRun:
     def _has_noticed_interruption(self) -> bool:
         """Return whether an interrupted handler may have skipped work, so that its result must not be committed.
 
-        An ``async def`` handler always has, by a ``CancelledError``. A ``def`` handler has if it saw ``context.lost``.
+        An ``async def`` handler always has, by a ``CancelledError``. A ``def`` handler has if it caught
+        ``FunctionStopped`` or saw ``context.lost``.
         """
-        return self._handler.is_async or self.lease.channel.was_stop_seen
+        was_caught = self._call is not None and self._call.was_caught
+        return self._handler.is_async or was_caught or self.lease.channel.was_stop_seen
 
     def _completion_of_result(self, work: asyncio.Future[Any]) -> Completion:
         """Return what to commit for the handler's result or exception. Raises a FatalWorkerError from the handler."""

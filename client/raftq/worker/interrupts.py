@@ -26,12 +26,13 @@ class InterruptibleCall:
     pending, or will never be sent.
     """
 
-    __slots__ = ("_gate", "_reason", "_thread")
+    __slots__ = ("_gate", "_reason", "_thread", "was_caught")
 
     def __init__(self) -> None:
         self._gate = threading.Lock()
         self._reason: BaseException | None = None
         self._thread = 0  # the id of the thread; 0 until the call has begun
+        self.was_caught = False  # once ``run`` has ended: whether the function caught the exception
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call the function and return its result, even if an interruption was requested just as it returned.
@@ -50,7 +51,7 @@ class InterruptibleCall:
                 if self._reason is not None:
                     _discard_pending(self._thread)
         except FunctionStopped as stopped:
-            traceback = stopped.__traceback__
+            traceback, self.was_caught = stopped.__traceback__, False
         if self._reason is not None:
             _release_log_handlers()
         if result is _NO_RESULT:
@@ -69,7 +70,7 @@ class InterruptibleCall:
             return
         self._reason = reason
         if self._thread and self._gate.acquire(blocking=False):
-            _raise_in_thread(self._thread, FunctionStopped)
+            self.was_caught = _raise_in_thread(self._thread, FunctionStopped)  # unless ``run`` does
             self._gate.release()
 
 
@@ -100,12 +101,13 @@ def _release_log_handlers() -> None:
             lock.release()
 
 
-def _raise_in_thread(thread: int, exception: type[BaseException]) -> None:
-    """Make a thread raise an exception as soon as it runs Python code."""
+def _raise_in_thread(thread: int, exception: type[BaseException]) -> bool:
+    """Make a thread raise an exception as soon as it runs Python code. Return False if this Python cannot."""
     if sys.implementation.name != "cpython":
-        return
+        return False
     try:
         import ctypes  # noqa: PLC0415 - few workers ever need it
     except ImportError:  # Python was built without it
-        return
+        return False
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(exception))
+    return True

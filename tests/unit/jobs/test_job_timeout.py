@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
@@ -133,3 +134,31 @@ async def test_timeout_of_async_job_is_reported_to_middleware(app, client, clock
         error = (await job.astatus()).error
         assert "WorkTimeoutError: timed out after 1 s" in error
         assert "await asyncio.Event().wait()" in error  # where it was
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_timeout_fails_job_that_catches_interruption(app, client, clock, is_async, is_batch):
+    place = Place()
+
+    def send(items: list[int]) -> None:
+        with suppress(BaseException):
+            place.wait()
+
+    async def send_async(items: list[int]) -> None:
+        place.visits += 1
+        with suppress(BaseException):
+            await asyncio.Event().wait()
+
+    options = {"timeout": "1s"}
+    declare = app.batch_job(size=2, wait=0, **options) if is_batch else app.job(**options)
+    function = declare(send_async if is_async else send)
+    async with serving(worker := app.worker(client=client)):
+        job = await function.aenqueue(1 if is_batch else [1])
+        await until(lambda: place.visits)
+        await clock.advance(1_000)
+        place.go_on.set()
+        await until(lambda: worker.stats.done or worker.stats.retried)
+        assert not worker.stats.done
+        assert "timed out after 1 s" in (await job.astatus()).error

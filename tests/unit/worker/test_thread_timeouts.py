@@ -48,6 +48,12 @@ class Swallowing(Blocking):
         return None
 
 
+@pytest.fixture
+def uninterruptible(monkeypatch):
+    """No interruption reaches a handler, as if it had returned just before."""
+    monkeypatch.setitem(sys.modules, "ctypes", None)
+
+
 async def let_time_pass(clock: ManualClock, handler: Blocking) -> None:
     """Let the first task time out, and then let its handler end."""
     await until(lambda: handler.contexts)
@@ -96,8 +102,9 @@ async def test_timeout_does_not_retry_task_until_function_returns(client, clock)
 
 
 @pytest.mark.asyncio
-async def test_timeout_commits_function_that_returns_despite_interrupt(client, clock):
-    handler = Swallowing(lambda _: Modification(inserts=[Insert("out")]))
+@pytest.mark.usefixtures("uninterruptible")
+async def test_timeout_commits_function_that_returns_uninterrupted(client, clock):
+    handler = Blocking(lambda _: Modification(inserts=[Insert("out")]))
     await client.put("q")
     worker = Worker(client, "q", handler=handler, timeout=5.0)
     async with serving(worker):
@@ -117,8 +124,9 @@ def puts_itself_off(context: Context) -> None:
 
 @pytest.mark.parametrize("then", [returns_early, puts_itself_off])
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("uninterruptible")
 async def test_timeout_fails_function_that_stops_on_request(client, clock, then):
-    handler = Swallowing(then)
+    handler = Blocking(then)
     await client.put("q")
     worker = Worker(client, "q", handler=handler, timeout=5.0)
     async with serving(worker):
@@ -190,7 +198,12 @@ async def test_shutdown_releases_task_after_finally_block(client, clock, monkeyp
 
 
 @pytest.mark.asyncio
-async def test_shutdown_commits_function_that_returns(client, monkeypatch):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_shutdown_commits_only_uninterrupted_function(
+    client, monkeypatch, request, is_interrupted
+):
+    if not is_interrupted:
+        request.getfixturevalue("uninterruptible")
     monkeypatch.setattr(execution, "CANCEL_S", WAIT_TIMEOUT_S)
     handler = Swallowing()
     await client.put("q")
@@ -202,12 +215,13 @@ async def test_shutdown_commits_function_that_returns(client, monkeypatch):
         await asyncio.sleep(0)  # the function is interrupted in the next turn
         handler.go_on.set()
         await running
-    assert worker.stats.done == 1
+    assert (worker.stats.done, worker.stats.released) == ((0, 1) if is_interrupted else (1, 0))
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("uninterruptible")
 async def test_shutdown_waits_for_commit_of_late_function(client, clock, monkeypatch):
-    handler, modify = Swallowing(), client.modify
+    handler, modify = Blocking(), client.modify
     is_committing, may_commit = asyncio.Event(), asyncio.Event()
 
     async def modify_later(**parts: Any) -> object:
@@ -247,8 +261,8 @@ async def test_lost_lease_interrupts_function(client, clock):
 
 
 @pytest.mark.asyncio
-async def test_timeout_without_ctypes_keeps_task_until_function_returns(client, clock, monkeypatch):
-    monkeypatch.setitem(sys.modules, "ctypes", None)
+@pytest.mark.usefixtures("uninterruptible")
+async def test_timeout_without_ctypes_keeps_task_until_function_returns(client, clock):
     handler = Blocking(returns_early)
     await client.put("q")
     worker = Worker(client, "q", handler=handler, timeout=5.0)
