@@ -4,6 +4,7 @@ A failed child has ended, and never runs again. A requeue of its parent *resumes
 with a copy of its journal, whose last entry says what to repeat. So the steps of the child keep their idempotency keys.
 """
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from secrets import token_hex
@@ -11,7 +12,7 @@ from secrets import token_hex
 import msgspec
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import InvalidRequest, RaftqError, TooLarge
+from raftq.errors import DependencyError, InvalidRequest, PermissionDenied, RaftqError, TooLarge
 from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.enqueue import never_duplicate
@@ -21,8 +22,9 @@ from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire.diagnosis import CHILD_IN_OTHER_SHARD
 from raftq.wire.job_header import VALIDATED
+from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
-from raftq.wire.names import FAILURE_CODES, SHIELD_HEADER, done_queue
+from raftq.wire.names import FAILURE_CODES, SHIELD_HEADER, done_queue, is_done_queue
 from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.exceptions import Reject
@@ -78,10 +80,20 @@ async def key_takeover(
 
 
 async def cancel(client: AsyncClient, command: Command) -> None:
-    """Cancel the task of an open command. Its outcome then closes the command."""
+    """Cancel the task of an open command, unless it has an undo and has started. Its outcome then closes the command."""
     call: ChildCall = command.action
     child = call.function.job(id=command.row.child)
-    await through_outages(client, partial(ref_of(child).cancel, client))
+    if command.undo is None:
+        await through_outages(client, partial(ref_of(child).cancel, client))
+    elif not command.resumes:  # which has started under another id
+        with suppress(DependencyError, PermissionDenied):  # as after a claim; then it is spared
+            await through_outages(client, partial(_cancel_unclaimed, client, child.id))
+
+
+async def _cancel_unclaimed(client: AsyncClient, id_: str) -> None:
+    for task in await client.tasks(id=id_, omit_values=True):
+        if not (task.claims or is_done_queue(task.queue)):
+            await client.modify(changes=[task.change(cancel=ON_REQUEST)])
 
 
 def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire.Event:

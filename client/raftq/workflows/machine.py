@@ -131,7 +131,7 @@ class Command(OrderedFuture):
             machine.fork_point.note(row)
 
     def is_shielded(self) -> bool:
-        """Return whether a child that begins now outlasts a cancellation: it has an undo, or cleans up after one."""
+        """Return whether a child that begins now outlasts a bulk cancellation: it has an undo, or cleans up after one."""
         return self.kind in CHILD_KINDS and bool(self.undo or self._machine.is_cancel_requested)
 
     def cancel(self, msg: Any = None) -> bool:

@@ -366,8 +366,8 @@ class Runner:
     def _only_waits(self, command: Command, now_ms: int) -> bool:
         if command.kind not in CHILD_KINDS:
             return command.at > now_ms and not command.must_stop
-        must_cancel = command.must_stop and command.undo is None
-        return bool(command.row.child) and (not must_cancel or command.number in self._handled)
+        must_cancel = command.must_stop and command.number not in self._handled
+        return bool(command.row.child) and not must_cancel
 
     def _report(self) -> None:
         """Have the status and the progress stored during a long claim. A short one leaves them to its commit."""
@@ -737,7 +737,7 @@ class Runner:
         elif not child:
             error = DependencyError(f"the key of the child is in use in {command.row.name}")
             self._end_command(wire.Failed(number, store_error(error)))
-        elif command.must_stop and command.undo is None:
+        elif command.must_stop:
             self._handled.add(number)
             await children.cancel(self._services.client, command)
 

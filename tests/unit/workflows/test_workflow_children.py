@@ -35,18 +35,65 @@ def test_map_failure_reaches_the_body_and_no_dead_letter_queue(app, jobs, log):
     assert [queue.name for queue in app.client.queues("/shop/pack")] == ["/shop/pack/done/gc=0"]
 
 
-def test_child_with_undo_outlasts_the_cancellation_and_is_compensated(app, jobs, log):
-    job = app.job(pack)
+@pytest.mark.parametrize(("after", "undone"), [("30m", []), ("90m", ["parcel 7"])])
+def test_child_with_undo_outlasts_the_cancellation_once_started(app, jobs, log, after, undone):
+    @app.job
+    def ship() -> str:
+        if not raftq.current_job().attempt:
+            raise raftq.RetryError(delay="1h")
+        return pack(7)
 
     @app.workflow
     def order(flow) -> None:
-        flow.options(undo=log.append).child(job.options(delay="1h"), 7)
+        flow.options(undo=log.append).child(ship.options(delay="1h"))
+
+    handle = order.enqueue()
+    jobs.advance(after)
+    handle.cancel()
+    jobs.advance("2h")
+    assert (handle.status().state, log) == ("cancelled", undone)
+
+
+@pytest.mark.parametrize("cause", ["cancel", "bulk", "timeout"])
+def test_cancel_ends_child_with_undo_that_waits_for_its_parents_slot(app, jobs, log, cause):
+    @app.workflow(max_running=1, timeout="1h" if cause == "timeout" else None)
+    async def crawl(flow) -> None:
+        await flow.options(undo=log.append).child(crawl)
+
+    handle = crawl.enqueue()
+    jobs.advance()
+    if cause == "cancel":
+        handle.cancel()
+    elif cause == "bulk":
+        app.client.cancel(path="/shop")
+    jobs.advance("2h")
+    assert (handle.status().state, log, app.client.tasks(crawl.queue)) == ("cancelled", [], [])
+
+
+@pytest.mark.parametrize("obstacle", ["claim", "permission"])
+def test_cancel_spares_child_with_undo_that_may_have_started(app, jobs, log, monkeypatch, obstacle):
+    job, read = app.job(pack), raftq.AsyncClient.tasks
+
+    async def read_before_obstacle(client, *args, **options):
+        tasks = await read(client, *args, **options)
+        for task in [it for it in tasks if it.queue == job.queue and not log]:
+            log.append(obstacle)
+            if obstacle == "permission":
+                raise raftq.PermissionDenied("no")
+            await client.modify(changes=[task.change(delay=0)])
+            await client.try_claim(job.queue)
+        return tasks
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.options(undo=log.append).child(job.options(delay="1h"), 7)
 
     handle = order.enqueue()
     jobs.advance()
     handle.cancel()
+    monkeypatch.setattr(raftq.AsyncClient, "tasks", read_before_obstacle)
     jobs.advance("2h")
-    assert (handle.status().state, log) == ("cancelled", ["parcel 7"])
+    assert (handle.status().state, log) == ("cancelled", [obstacle, "parcel 7"])
 
 
 def test_map_feeds_queue_with_task_limit(app, jobs):

@@ -482,13 +482,13 @@ def test_fork_repeats_the_wait_that_has_timed_out_although_other_timers_fired_la
 
 
 def test_requeue_is_refused_if_a_cancellation_has_waited_for_the_failed_step(app, jobs):
-    @app.job(attempts=1)
+    @app.job(attempts=2, backoff="1h")
     def charge() -> None:
         raise OSError
 
     @app.workflow
     def order(flow) -> None:
-        flow.options(undo=str).child(charge.options(delay="1h"))
+        flow.options(undo=str).child(charge)
 
     handle = run(jobs, order.enqueue())
     handle.cancel()
