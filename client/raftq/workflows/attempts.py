@@ -169,6 +169,7 @@ class Attempt:
     ) -> None:
         self._environment, self._command, self._output = environment, command, output
         self._step: StepCall = command.action
+        self._failures, self._has_undo = command.failures, command.undo is not None
         self._on_end: Callable[[wire.Event], None] | None = on_end
         self._call: InterruptibleCall | None = None  # while a thread runs the function
         self._threads = AttemptThreads()
@@ -202,7 +203,8 @@ class Attempt:
     def abandon(self) -> None:
         """End with the reason of the interruption, although the function is still blocked."""
         assert self._interruption is not None
-        self._end(self._event_for(self._interruption))
+        if self._work is not None:
+            self._end(self._event_for(self._interruption))
 
     def _interrupt(self, reason: BaseException) -> None:
         if self._interruption is not None or self._work is None or self._work.done():
@@ -227,6 +229,7 @@ class Attempt:
         self._work = None
         is_unstarted = work.cancelled()  # because ``_run`` catches everything
         self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
+        del self._command  # with its result: timers and connections keep copies of that context
 
     def _end(self, event: wire.Event) -> None:
         if self._timer is not None:
@@ -249,7 +252,7 @@ class Attempt:
         return self.is_workflow_cancelled or self._interruption is not None
 
     def _emit(self, chunk: object) -> None:
-        if self.is_workflow_cancelled and self._command.undo is None:
+        if self.is_workflow_cancelled and not self._has_undo:
             raise Snooze(CANCELLED_PAUSE)  # a step that awaits its retry holds up no cancellation
         self._output.emit(encode_chunk(chunk))
 
@@ -356,7 +359,7 @@ class Attempt:
     def state(self) -> RunState:
         """Return the workflow's job, for middlewares, and for an ``enqueue`` or ``result`` in the step."""
         if self._state is None:
-            self._state = _StepState(self._environment, self._command.failures, self._is_final)
+            self._state = _StepState(self._environment, self._failures, self._is_final)
         return self._state
 
     def current_job(self) -> NoReturn:
@@ -405,13 +408,12 @@ class Attempt:
         return await self._call_async(result)
 
     def _is_final(self, error: BaseException) -> bool:
-        failures = self._command.failures
         if isinstance(self._interruption, TimeoutError):  # retried whatever ``retry_on`` says
-            return 0 < self._step.config.attempts <= failures + 1
-        return self._step.is_final(error, failures)
+            return 0 < self._step.config.attempts <= self._failures + 1
+        return self._step.is_final(error, self._failures)
 
     def _event_for(self, error: BaseException) -> wire.Event:
-        number, failures = self._command.number, self._command.failures
+        number, failures = self._command.number, self._failures
         if self._is_stopped:
             return wire.Stopped(number)
         if self._interruption is not None:

@@ -22,10 +22,9 @@ KEEP_S: Final = 60.0
 MAX_BYTES: Final = MAX_JOURNAL_BYTES
 ASYNC_BODY_BYTES: Final = 32 * 1024
 SYNC_BODY_BYTES: Final = 512 * 1024  # which also limits their threads, to 128
-# A body's variables cannot be measured cheaply. Most bodies hold their arguments and a few results, which take many
-# times the size of their JSON.
-_VARIABLES_FACTOR: Final = 16
-_MAX_VARIABLES_BYTES: Final = 384 * 1024
+# Memory cannot be measured cheaply, so assume that a body keeps every value, as models of this many times its JSON.
+_DECODED_FACTOR: Final = 16
+_EVENT_BYTES: Final = 1024  # for the objects of an event, its command and its entry
 # ``InMemoryApp`` replays a workflow until it has so many events, so that tests find nondeterminism.
 REPLAYED_IN_TESTS: Final = 100
 
@@ -33,19 +32,21 @@ _Key = tuple[str, str]  # a task's queue, which selects the body, and its id
 
 
 class Cached(NamedTuple):
-    """A machine, the last entry that it has seen, the memory of an empty body, and the function that closes it."""
+    """A machine, the last entry that it has seen, the sizes of an empty body and its arguments, and how to close it."""
 
     machine: WorkflowMachine
     bookmark: Bookmark
     body_bytes: int
+    argument_bytes: int
     close: Callable[[], object]
 
     @property
     def size_bytes(self) -> int:
-        """An estimate of its memory."""
-        journal_bytes = self.bookmark.size_bytes
-        variables_bytes = min(_VARIABLES_FACTOR * journal_bytes, _MAX_VARIABLES_BYTES)
-        return self.body_bytes + journal_bytes + variables_bytes
+        """An estimate of its memory. It is capped so that one large workflow fits beside small ones, but never two."""
+        machine, journal_bytes = self.machine, self.bookmark.size_bytes
+        values_bytes = _DECODED_FACTOR * (self.argument_bytes + machine.payload_bytes)
+        estimate = journal_bytes + values_bytes + _EVENT_BYTES * machine.event_count
+        return self.body_bytes + max(journal_bytes, min(estimate, MAX_BYTES // 2))
 
 
 class ReplayCache:

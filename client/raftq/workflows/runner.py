@@ -199,7 +199,7 @@ class Runner:
         program, machine, task = self._program, self._machine, self._task
         if machine.event_count >= program.min_cached_events and (mark := self._journal.bookmark()):
             close = partial(self._run_body, machine.close)
-            cached = Cached(machine, mark, program.body_bytes, close)
+            cached = Cached(machine, mark, program.body_bytes, len(task.value_json or b""), close)
             self._is_cached = program.cache.put((task.queue, task.id), cached, self._now_ms())
 
     def _refuse_incomplete_fork(self) -> None:

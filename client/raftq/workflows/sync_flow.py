@@ -62,6 +62,8 @@ class BodyThread:
         try:
             self._requests.put((None, body(), None))
         except BaseException as error:  # noqa: BLE001 - raised on the loop
+            if self._machine.loop.is_closed():
+                error.__traceback__ = None  # its cycle would keep the body's variables in memory
             self._requests.put((None, None, error))
 
     def check_caller(self) -> None:

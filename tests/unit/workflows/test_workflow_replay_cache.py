@@ -2,6 +2,8 @@
 
 import gc
 import weakref
+from contextvars import copy_context
+from dataclasses import dataclass
 
 import pytest
 from tests.support.client.workers import serving
@@ -106,10 +108,31 @@ def test_cache_has_one_bound_for_all_functions(app, jobs, log, monkeypatch):
         log.append(name)
         flow.sleep("10s")
 
-    for delay, (name, size) in enumerate({"a": 0, "b": 0, "c": 0, "large": 500_000}.items()):
+    for delay, (name, size) in enumerate({"a": 0, "b": 0, "c": 0, "large": 1_000_000}.items()):
         app.workflow(name=name)(order).options(delay=delay).enqueue(name, "x" * size)
     jobs.advance("20s")
     assert log[4:] == ["a", "large"]  # one that can never fit evicts no other
+
+
+@pytest.mark.usefixtures("caching")
+@pytest.mark.parametrize("is_argument", [False, True])
+@pytest.mark.parametrize(("size", "kept"), [(70_000, 3), (300_000, 1)])
+def test_cache_counts_decoded_values(app, jobs, log, monkeypatch, is_argument, size, kept):
+    monkeypatch.setattr(replay_cache, "MAX_BYTES", 4 << 20)
+
+    def load() -> str:
+        return "x" * size
+
+    @app.workflow
+    async def poll(flow, rows: str) -> None:
+        log.append("began")
+        rows = rows or await flow.step(load)
+        await flow.sleep("30s")
+
+    for delay in range(5):
+        poll.options(delay=delay).enqueue(load() if is_argument else "")
+    jobs.advance("1m")
+    assert len(log) == 10 - kept
 
 
 @pytest.mark.usefixtures("caching")
@@ -229,4 +252,33 @@ def test_closed_machine_holds_no_arguments(app, jobs, log):
     order.enqueue()
     jobs.advance()
     gc.collect()
+    assert log[1]() is None
+
+
+@dataclass
+class Report:
+    title: str
+
+
+@pytest.mark.usefixtures("caching")
+@pytest.mark.parametrize("is_async", [False, True])
+def test_closed_machine_frees_results_at_once(app, jobs, log, request, is_async):
+    def load() -> Report:
+        log.append(copy_context())  # as a timer or a connection of asyncio does
+        return Report("sales")
+
+    def poll(flow) -> None:
+        report = flow.step(load)
+        log.append(weakref.ref(report))
+        flow.sleep("30s")
+
+    async def poll_async(flow) -> None:
+        report = await flow.step(load)
+        log.append(weakref.ref(report))
+        await flow.sleep("30s")
+
+    app.workflow(poll_async if is_async else poll).enqueue()
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    jobs.advance()
     assert log[1]() is None
