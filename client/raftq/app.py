@@ -168,7 +168,8 @@ class App(MigrationHints):
         timeout: how long ``enqueue`` and the methods of a job try to reach a node. ``result`` has a
             timeout of its own. Unless you set it, arguments of over 1 MiB get 2 to 4 minutes more while a node responds.
         logs: a level such as ``"INFO"``. The job history then stores each attempt's last 4 KiB of log lines from that
-            level on, and a worker lowers the root logger's level to it. Default: none, because lines can hold secrets.
+            level on, if their logger's level permits. A worker lowers the root logger's level only if you have given
+            it neither a handler nor another level. Default: none, because lines can hold secrets.
     """
 
     _kind: ClassVar[str] = "an App"

@@ -8,6 +8,7 @@ The handler runs in the application's threads, and in signal handlers. It takes 
 
 import logging
 import re
+import sys
 import threading
 import time
 from collections import deque
@@ -21,6 +22,7 @@ from raftq.wire.history import MAX_LOG_BYTES
 from raftq.worker.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500
+STDERR_HANDLER: Final = "raftq.stderr"  # the name of the handler of ``logging_to_stderr``
 _MAX_LINES: Final = 128  # more never fit, because of their times and levels
 _NOTE_BYTES: Final = 40  # for the number of dropped lines
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
@@ -29,26 +31,39 @@ _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 class Lines:
     """The last lines with at least this level. ``count`` includes the dropped ones."""
 
-    __slots__ = ("count", "last", "level")
+    __slots__ = ("count", "last", "level", "pinned")
 
     def __init__(self, level: int) -> None:
         self.level = level
         self.last: deque[str] = deque(maxlen=_MAX_LINES)
         self.count = 0
+        self.pinned: tuple[list[str], int] | None = None  # ``last`` and ``count`` at ``pin``
+
+    def pin(self) -> None:
+        """Reserve half of the space for the lines so far, which may explain a failure. Only the last call counts."""
+        self.pinned = [*self.last], self.count
 
     def text(self) -> str:
-        """Return the last lines that fit into ``MAX_LOG_BYTES``, after the number of dropped ones."""
-        lines = [*self.last]
-        data = "\n".join(lines).encode(errors="replace")
-        if len(data) <= MAX_LOG_BYTES and len(lines) < _MAX_LINES:
-            return data.decode()
-        start, dropped = 0, self.count - len(lines)
-        for line in lines:
-            if len(data) - start <= MAX_LOG_BYTES - _NOTE_BYTES:
-                break
-            start += len(line.encode(errors="replace")) + 1
-            dropped += 1
-        return f"({dropped} earlier {'line' if dropped == 1 else 'lines'} dropped)\n{data[start:].decode()}"
+        """Return the lines that fit into ``MAX_LOG_BYTES``."""
+        if self.pinned is None or not (later := self.count - self.pinned[1]):
+            return _tail([*self.last], self.count, MAX_LOG_BYTES).decode()
+        reserved_bytes = len(_tail(*self.pinned, MAX_LOG_BYTES // 2)) + _NOTE_BYTES
+        end = b"\n" + _tail([*self.last][-later:], later, MAX_LOG_BYTES - reserved_bytes)
+        return (_tail(*self.pinned, MAX_LOG_BYTES - len(end)) + end).decode().lstrip()
+
+
+def _tail(lines: list[str], count: int, max_bytes: int) -> bytes:
+    """Return the last of ``count`` lines that fit, after the number of dropped ones."""
+    data = "\n".join(lines).encode(errors="replace")
+    if len(data) <= max_bytes and len(lines) < _MAX_LINES:
+        return data
+    start, dropped = 0, count - len(lines)
+    for line in lines:
+        if len(data) - start <= max_bytes - _NOTE_BYTES:
+            break
+        start += len(line.encode(errors="replace")) + 1
+        dropped += 1
+    return b"(%d earlier line%s dropped)\n%s" % (dropped, b"s" * (dropped != 1), data[start:])
 
 
 class AttemptLog:
@@ -124,15 +139,14 @@ def _is_for(handler: JobLogHandler, record: logging.LogRecord) -> bool:
 
 
 def _message_of(record: logging.LogRecord) -> str:
-    if (
-        isinstance(event := record.msg, dict) and "event" in event
-    ):  # from structlog, not yet rendered
-        fields = [f" {name}={value!r}" for name, value in event.items() if name != "event"]
-        return f"{record.name}: {event['event']}{''.join(fields)}"
-    message = f"{record.name}: {record.getMessage()}"
-    if record.exc_info and (error := record.exc_info[1]) is not None:
-        return f"{message}\n{headline(error)}"  # a traceback would displace all other lines
-    return message
+    """Leave out a traceback, which would displace all other lines, and fields, which only a formatter may redact."""
+    fields = record.msg if isinstance(record.msg, dict) else {"event": record.getMessage()}
+    message = f"{record.name}: {fields.get('event', fields.get('message', '(no event)'))}"
+    if isinstance(traceback := fields.get("exception"), str):  # which structlog has rendered
+        return "\n".join([message, *traceback.splitlines()[-1:]])
+    info = fields.get("exc_info") or record.exc_info
+    error = sys.exception() if info is True else info[1] if isinstance(info, tuple) else info
+    return f"{message}\n{headline(error)}" if isinstance(error, BaseException) else message
 
 
 def _line_of(record: logging.LogRecord, message: str) -> str:
@@ -154,6 +168,7 @@ class _RootCapture:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._workers = 0
+        self._is_configured = False  # by the application, before the first worker
         self._undo = ExitStack()
 
     @contextmanager
@@ -171,11 +186,14 @@ class _RootCapture:
 
     def _install(self, level: int) -> None:
         root = logging.root
+        if self._workers == 1:
+            has_handler = any(it.name != STDERR_HANDLER for it in root.handlers)
+            self._is_configured = has_handler or root.level != logging.WARNING
         if not root.handlers and logging.lastResort:  # which is used only while there is no handler
             self._add(logging.lastResort)
         if not any(isinstance(it, JobLogHandler) for it in root.handlers):
             self._add(JobLogHandler())
-        if root.level > level:  # no record would be created
+        if root.level > level and not self._is_configured:  # no record would be created
             self._undo.callback(root.setLevel, root.level)
             root.setLevel(level)
 

@@ -17,7 +17,7 @@ from raftq.wire.durations import MINUTE_MS, format_duration
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
-from raftq.worker.attempt_logs import JobLogHandler
+from raftq.worker.attempt_logs import STDERR_HANDLER, JobLogHandler
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import run_in_copy
 from raftq.worker.error_text import frames_of, headline, own_message
@@ -228,6 +228,7 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
         yield
         return
     handler = logging.StreamHandler(non_blocking(sys.stderr))
+    handler.name = STDERR_HANDLER
     process = "[%(process)d] " if with_process else ""
     handler.setFormatter(_Formatter(f"%(asctime)s {process}%(raftq_job)s%(message)s"))
     old_level = logger.level

@@ -27,6 +27,7 @@ from raftq.jobs.streams import encode_chunk
 from raftq.model.values import check_size
 from raftq.transport.backoff import Backoff
 from raftq.wire.journal import entries as wire
+from raftq.worker.attempt_logs import attempt_log
 from raftq.worker.attempt_threads import AttemptThreads
 from raftq.worker.completions import snooze_reason
 from raftq.worker.contexts import running_task
@@ -180,7 +181,9 @@ class Attempt:
         self._loop = environment.services.threads.loop
         self._work: asyncio.Task[wire.Event] | None = self._loop.create_task(self._run())
         self._work.add_done_callback(self._on_work_done)
-        self._deadlines = None
+        self._deadlines, self._lines = None, attempt_log.get().lines
+        if command.row.undoes and self._lines and not self._lines.pinned:
+            self._lines.pin()
         err = environment.context.task.err
         if err.startswith(NO_ROOM) and name_of_attempt(command) in err:  # it has already run
             self._interrupt(RetryError(f"{NO_ROOM} {command.row.name}", delay=0))
@@ -432,6 +435,8 @@ class Attempt:
 
     def _failed(self, error: BaseException, *, was_undone: bool = False) -> wire.Failed:
         self._log_failure(error, None)
+        if self._lines and not self._command.row.undoes:
+            self._lines.pin()
         return wire.Failed(self._command.number, store_error(error), was_undone=was_undone)
 
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:

@@ -36,7 +36,7 @@ COLUMNS: Final = ", ".join(Row._fields)
 _NEWEST_FIRST: Final = "ORDER BY ended DESC, position DESC"
 # What a worker adds to log messages: each line's time and level, and the number of dropped lines.
 _LOG_LABELS: Final = re.compile(
-    r"^[0-9T:.-]{23}Z [A-Z]+ |\A\(\d+ earlier lines? dropped\)", re.MULTILINE
+    r"^[0-9T:.-]{23}Z [A-Z]+ |^\(\d+ earlier lines? dropped\)", re.MULTILINE
 )
 _AFTER_EVERY_NAME: Final = "\U0010ffff" * 65  # a queue's name has at most 256 bytes
 

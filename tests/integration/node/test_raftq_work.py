@@ -43,7 +43,7 @@ django.conf.settings.configure(LOGGING={
     "version": 1,
     "handlers": {"console": {"class": "logging.StreamHandler"}, "job": {"class": "raftq.JobLogHandler"}},
     "root": {"handlers": ["console"], "level": "WARNING"},
-    "loggers": {"audit": {"handlers": ["job"], "propagate": False}},
+    "loggers": {"audit": {"handlers": ["job"], "propagate": False}, "shop": {"level": "INFO"}},
 })
 django.setup()
 """

@@ -37,6 +37,17 @@ def log_once() -> None:
     raise TimeoutError
 
 
+@app.job(attempts=1)
+def charge() -> None:
+    logging.getLogger("crm").warning(REASON)
+    raise LookupError
+
+
+@app.workflow
+async def order(flow: raftq.AsyncFlow) -> None:
+    await flow.child(charge)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _worker(shop: Shop) -> Iterator[None]:
     with shop.worker(app):
@@ -74,4 +85,17 @@ def test_page_of_failed_job_says_how_to_store_logs(shop: Shop) -> None:
     (job,) = shop.client.put_many([raftq.Insert(silent.queue, {}, kind="job")])
     page = shop.open(f"task.html?id={job.id}")
     expect(page.get_by_role("region", name="Logs")).to_contain_text('logs="INFO"')
+    page.context.close()
+
+
+def test_pages_of_failed_workflow_lead_to_log_of_its_child(shop: Shop) -> None:
+    (job,) = shop.client.put_many([raftq.Insert(order.queue, {}, kind="workflow")])
+    page = shop.open("failed.html")
+    page.locator("a[href*='order%2Ferr']", has_text="LookupError").click()
+    logs = page.get_by_role("region", name="Logs")
+    expect(logs).to_contain_text("Each child has its own log")
+    for name in ("task", "record"):
+        page.goto(f"{shop.node.http_url}/ui/{name}.html?id={job.id}")
+        logs.get_by_role("link", name="failed child").click()
+        expect(logs).to_contain_text(REASON)
     page.context.close()

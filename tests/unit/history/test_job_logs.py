@@ -19,9 +19,16 @@ from raftq.cli.attempt_lines import attempt_lines
 from raftq.testing import InMemoryApp
 from raftq.wire.history import Attempt
 from raftq.worker.attempt_logs import attempt_log, capturing_logs
+from raftq.worker.logs import logging_to_stderr
 from raftq.workflows import replay_cache
 
 log = logging.getLogger("shop")
+
+
+@pytest.fixture(autouse=True)
+def _root_level(caplog) -> None:
+    """A worker leaves it alone, because pytest has root handlers."""
+    caplog.set_level(logging.INFO)
 
 
 @pytest.fixture
@@ -242,6 +249,38 @@ def test_log_keeps_last_lines_and_counts_the_others(app, jobs) -> None:
     assert 4_000 < len(app.client.search_history().records[0].attempts[0].log.encode()) <= 4_096
 
 
+@pytest.mark.parametrize("source", ["step", "caught step", "body"])
+@pytest.mark.parametrize("count", [1, 50, 130])
+def test_log_of_workflow_keeps_cause_of_its_compensations(app, jobs, source, count) -> None:
+    async def note(text: str) -> str:
+        log.info(text.ljust(60, "."))
+        return "undone"
+
+    async def charge() -> None:
+        log.info("card expired")
+        raise raftq.Reject
+
+    @app.workflow
+    async def order(flow) -> None:
+        for _ in range(count):
+            await flow.options(undo=None if source == "caught step" else note).step(note, "booked")
+        if source == "body":
+            await charge()
+        try:
+            await flow.step(charge)
+        finally:
+            for _ in range(count if source == "caught step" else 0):
+                await flow.step(note, "undone")
+
+    job = order.enqueue()
+    jobs.advance()
+    ((_, text),) = logs_of(app, job)
+    shown = text.replace(".", "").splitlines()
+    dropped = [int(it) for it in re.findall(r"(\d+) earlier", text)]
+    assert ("card expired" in shown, shown[-1]) == (True, "undone")
+    assert len(shown) - len(dropped) + sum(dropped) == 2 * count + 1
+
+
 def test_handler_on_own_logger_survives_any_message(app, jobs, monkeypatch) -> None:
     monkeypatch.setattr(log, "propagate", False)
     monkeypatch.setattr(log, "handlers", [raftq.JobLogHandler()])
@@ -281,19 +320,44 @@ def test_level_of_own_handler_keeps_records_out(app, jobs, monkeypatch) -> None:
     assert log_of_call(app, jobs, lambda: log.info("secret")) == ""
 
 
-@pytest.mark.parametrize(
-    "renderer",
-    [
-        structlog.stdlib.ProcessorFormatter.wrap_for_formatter,
-        structlog.dev.ConsoleRenderer(colors=True),
-    ],
-)
-def test_handler_stores_fields_of_structlog(app, jobs, renderer) -> None:
-    logger = structlog.wrap_logger(log, [renderer], structlog.stdlib.BoundLogger)
-    assert log_of_call(app, jobs, lambda: logger.info("sent", order=7)).split() == [
-        "sent",
-        "order=7",
-    ]
+def structured(*processors: Any) -> Any:
+    """Return a logger of structlog that leaves rendering to the handlers."""
+    wrap = structlog.stdlib.ProcessorFormatter.wrap_for_formatter
+    return structlog.wrap_logger(log, [*processors, wrap], structlog.stdlib.BoundLogger)
+
+
+def test_handler_stores_no_fields_of_structured_record(app, jobs) -> None:
+    def work() -> None:
+        structured().info("login", card="4242")
+        log.info({"message": "logout", "card": "4242"})
+        log.info({"card": "4242"})
+
+    assert log_of_call(app, jobs, work).splitlines() == ["login", "logout", "(no event)"]
+
+
+def test_handler_stores_fields_that_its_formatter_renders(app, jobs, monkeypatch) -> None:
+    handler, renderer = raftq.JobLogHandler(), structlog.dev.ConsoleRenderer(colors=True)
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer))
+    monkeypatch.setattr(log, "handlers", [handler])
+    text = log_of_call(app, jobs, lambda: structured().info("sent", order=7))
+    assert text.split() == ["INFO", "sent", "order=7"]
+
+
+@pytest.mark.parametrize("processors", [[], [structlog.processors.format_exc_info]])
+def test_handler_stores_exception_of_structured_record(app, jobs, processors) -> None:
+    logger, error = structured(*processors), KeyError("sku")
+
+    def work() -> None:
+        try:
+            raise error
+        except KeyError:
+            logger.exception("failed")
+            logger.error("failed", exc_info=True)  # noqa: G201 - structlog passes it on differently
+        logger.error("failed", exc_info=error)
+        logger.error("failed", exc_info=(KeyError, error, None))
+
+    lines = log_of_call(app, jobs, work).splitlines()
+    assert lines == ["ERROR shop: failed", "  KeyError: 'sku'"] * 4
 
 
 def test_commit_that_is_too_large_is_sent_without_log(app, jobs, monkeypatch) -> None:
@@ -322,6 +386,23 @@ def test_capturing_logs_lasts_until_last_worker_stops(monkeypatch) -> None:
     assert (root.handlers, root.level) == ([], logging.WARNING)
 
 
+@pytest.mark.parametrize(
+    ("handlers", "level", "expected"),
+    [
+        ([], logging.WARNING, logging.INFO),
+        ([], logging.ERROR, logging.ERROR),
+        ([], logging.DEBUG, logging.DEBUG),
+        ([logging.StreamHandler()], logging.WARNING, logging.WARNING),
+        ([raftq.JobLogHandler()], logging.WARNING, logging.WARNING),
+    ],
+)
+def test_capturing_logs_lowers_only_unconfigured_root(monkeypatch, handlers, level, expected):
+    monkeypatch.setattr(logging, "root", root := logging.RootLogger(level))
+    root.handlers += handlers
+    with logging_to_stderr(), capturing_logs(logging.INFO):
+        assert root.level == expected
+
+
 @pytest.mark.parametrize("logs", ["LOUD", True, 0])
 def test_app_rejects_invalid_log_level(logs) -> None:
     with pytest.raises(ValueError, match="logs= takes a level"):
@@ -347,3 +428,21 @@ def test_get_and_history_show_logs_of_retrying_job(app, jobs) -> None:
         shown = invoke(Opened(jobs.queue), *command, loud.id, "-o", "table").out
         assert re.search(r"attempt .* retried .*\n +\S+Z WARNING shop: token revoked\\u0007", shown)
     assert 'logs="INFO"' in invoke(Opened(jobs.queue), "get", silent.id, "-o", "table").out
+
+
+def test_get_of_workflow_without_lines_names_its_failed_child(app, jobs) -> None:
+    @app.job
+    def charge() -> None:
+        log.info("card expired")
+        raise raftq.Reject
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.child(charge)
+
+    job = order.enqueue()
+    jobs.advance()
+    advice = invoke(Opened(jobs.queue), "get", job.id, "-o", "table").out.partition("\nlogs")[2]
+    assert "logs=" not in advice
+    command = advice.partition("raftq ")[2].split()
+    assert "card expired" in invoke(Opened(jobs.queue), *command, "-o", "table").out

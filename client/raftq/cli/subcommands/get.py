@@ -13,6 +13,7 @@ from raftq.cli.commands import Subcommand
 from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.output import json_text
+from raftq.wire.command_line import command_line
 from raftq.wire.printable import printable
 from raftq.wire.sizes import ANY_VALUE_BYTES, LARGE_BYTES
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from raftq import Client, Task
     from raftq.wire.diagnosis import Reason
     from raftq.wire.events import Event
+    from raftq.wire.workflows import WorkflowReport
 
 DEPENDENTS_SHOWN: Final = 5  # tasks to list that wait for the shown task
 DEPENDENCIES_SHOWN: Final = 5  # children to list under each task in the "waits for" tree
@@ -28,6 +30,7 @@ EVENTS_SHOWN: Final = 20  # only the latest events are shown; --history shows al
 MAX_QUEUES_SEARCHED: Final = 200  # for a key; each takes a request
 _IS_ID: Final = re.compile(rb"[^\x00-\x20\x7f]{1,64}").fullmatch
 _PROGRESS_EVENTS: Final = {"changed", "renewed"}
+_LOGS_ADVICE: Final = 'lines need raftq.App(…, logs="INFO") and a logger whose level permits them'
 
 
 @click.command(
@@ -131,7 +134,6 @@ def _ids_of(client: "Client", names: tuple[str, ...]) -> tuple[str, ...]:
 def _id_with_key(client: "Client", key: str) -> str:
     from raftq.errors import NotFound, PermissionDenied
     from raftq.jobs.functions import stored_key
-    from raftq.wire.command_line import command_line
 
     found: dict[str, str] = {}  # ids by queue
     counts = client.job_counts(limit=MAX_QUEUES_SEARCHED + 1) if key else []
@@ -177,19 +179,20 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
     """Return a task's fields, the tasks that it waits for, the tasks that wait for it, and its latest events."""
     from raftq.cli.task_details import task_details
 
+    found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
     return (
         task_details(task, _reason(client, task.id), now_ms)
         + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
-        + _timeline(client, task)
+        + _timeline(task, found)
         + _dependents(client, task.id)
         # A workflow is claimed and released for each of its waits, which its timeline shows better.
         + ("" if task.kind == "workflow" and task.claims else _history(client, task.id))
-        + _logs(client, task)
+        + _logs(client, task, found)
     )
 
 
-def _logs(client: "Client", task: "Task") -> str:
-    """Return the attempts that have log lines. If a job has failed without any, say how to store them."""
+def _logs(client: "Client", task: "Task", found: "list[WorkflowReport]") -> str:
+    """Return the attempts that have log lines. If a job has failed without any, say why."""
     from raftq.cli.attempt_lines import attempt_lines
     from raftq.errors import RaftqError
 
@@ -205,21 +208,19 @@ def _logs(client: "Client", task: "Task") -> str:
     ]  # an earlier task may have had this id
     logged = sorted([it for it in attempts if it.log], key=lambda it: it.ended)
     if not logged and task.err and task.kind != "task":
-        why = (
-            'store them with raftq.App(…, logs="INFO")'
-            if attempts
-            else "the job history has no attempt"
-        )
+        why = _LOGS_ADVICE if attempts else "the job history has no attempt"
+        steps = [step for workflow in found for step in workflow.steps]
+        if failed := [it.child for it in steps if it.child and it.state == "failed"]:
+            why = f"its failed child has its own log: {printable(command_line('raftq get', failed[-1]))}"
         return _labelled("logs", [f"none: {why}"])
     return "".join(f"\n{line}" for line in attempt_lines(logged))
 
 
-def _timeline(client: "Client", task: "Task") -> str:
+def _timeline(task: "Task", found: "list[WorkflowReport]") -> str:
     """Return the lines with a workflow's successor, steps and signals; "" for any other task."""
     from raftq.cli.workflow_details import timeline_lines
     from raftq.wire.journal.forks import fork_command
 
-    found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
     step = next((it.fork_step for it in found if it.fork_needs_step), 0)
     fork = printable(fork_command(task.id, step))
     return "".join(

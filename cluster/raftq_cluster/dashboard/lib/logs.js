@@ -4,6 +4,7 @@ import { clock, formatTime } from './format.js'
 import { section } from './components.js'
 import { get, node } from './api.js'
 import { now } from './cluster.js'
+import { recordPage } from './routes.js'
 
 const LINE = /^(\d{4}-\d\d-\d\dT[\d:]{8}(\.\d{3})Z) ([A-Z]+) (.*)/s
 const SERIOUS = ['WARNING', 'ERROR', 'CRITICAL']
@@ -32,16 +33,19 @@ const attemptLog = ({ number, outcome, ended, log }) => html`
   <p class="note foot">Attempt ${number}: ${outcome} at ${formatTime(ended, now())}</p>
   <pre class="call log">${log.split('\n').map(logLine)}</pre>`
 
-function whyNoLines(attempts) {
+function whyNoLines(attempts, workflow) {
   if (!attempts) return 'The job history, which stores the log lines, cannot be read now.'
   if (!attempts.length) return 'The job history, which stores the log lines, has no attempt of this job: it is off, or they were removed.'
-  return html`No lines were stored. To store them, create the app with <code>raftq.App(…, logs="INFO")</code>.${
+  const id = workflow?.steps?.findLast(({ child, state }) => child && state === 'failed')?.child
+  if (id) return html`The workflow itself has no lines. Its <a href="${recordPage({ id })}">failed child</a> has its own log.`
+  return html`No lines were stored. ${workflow && 'Each child has its own log. '}Lines need
+    <code>raftq.App(…, logs="INFO")</code> and a logger whose level permits them.${
     attempts.some(({ outcome }) => outcome === 'expired') && ' An attempt whose lease has expired stores none.'}`
 }
 
 // Without lines, only a failed job has the section, which then says why.
-export function logsSection(attempts, hasFailed, aside = '') {
+export function logsSection(attempts, hasFailed, workflow, aside = '') {
   const logged = attempts?.filter(({ log }) => log).reverse() ?? []
   if (logged.length) return section('Logs', aside || (logged.length > 1 && 'newest attempt first'), logged.map(attemptLog))
-  return !!hasFailed && section('Logs', '', html`<p class="note">${whyNoLines(attempts)}</p>`)
+  return !!hasFailed && section('Logs', '', html`<p class="note">${whyNoLines(attempts, workflow)}</p>`)
 }

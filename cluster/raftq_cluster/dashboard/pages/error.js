@@ -77,7 +77,7 @@ class ErrorPage extends Page {
       <div class="two">
         <div>
           <rq-traceback></rq-traceback>
-          ${logsSection(attempts && lastLogged(attempts), list[0]?.kind, 'of the newest task')}
+          ${logsSection(attempts && lastLogged(attempts), list[0]?.kind, list[0]?.kind === 'workflow' && list[0], 'of the newest task')}
           ${section('Tasks', 'newest first', html`
             ${table('tasks', [['Task', 'sr-only'], ['Value', 'sr-only'], ['Failed', 'sr-only']], list.map(row))}
             <p class="note foot">${list.length} of ${exact(group.tasks)}. Open a task to see its history, or to

@@ -148,7 +148,7 @@ class Record extends Page {
       ${record.error && errorSection(record)}
       ${timelineSection(record, record.truncated?.includes('steps') && 'only the first steps were recorded')}
       ${signalsOf(record, asText)}
-      ${logsSection(record.attempts, record.attempts && record.error)}
+      ${logsSection(record.attempts, record.attempts && record.error, record)}
       <div class="halves"><div>${contents('Arguments', record, 'value')}</div><div>${resultOf(record)}</div></div>
       ${attemptsSection(record, record.attempts?.filter(({ outcome }) => outcome === 'expired') ?? [])}
       <div class="section"><rq-command line="${this.command('')}"></rq-command></div>`

@@ -277,7 +277,7 @@ class Task extends Page {
       </div>
       <div>${timelineSection(workflow, workflow.truncated && 'incomplete')}</div>
       <rq-output></rq-output>
-      <div>${logsSection(data.attempts, task.err)}</div>
+      <div>${logsSection(data.attempts, task.err, workflow)}</div>
       ${signalsOf(workflow, jsonOf)}
       <div class="halves">
         <div>${valueSection(task, name)}${state === 'finished' && resultSection(task)}${headerList(task)}</div>
