@@ -91,7 +91,7 @@ def test_problems_report_dead_lettered_child_if_its_parent_waits(app, jobs, is_a
         assert (problem.kind, problem.queue) == ("workflows_blocked", order.queue)
         assert f"raftq requeue {child.id}" in problem.do
     app.client.requeue(id=child.id)
-    jobs.advance("2d")
+    jobs.advance("36h")
     assert (problems(app), handle.status().state) == ([], "finished")
 
 
