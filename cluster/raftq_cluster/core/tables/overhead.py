@@ -27,7 +27,7 @@ _WIDE_TEXT_FACTOR: Final = 3
 # Of what tasks can share.
 QUEUE_BYTES: Final = 1_870
 GROUPED_QUEUE_BYTES: Final = 950  # in addition, once the queue has had a task with a group
-GROUP_BYTES: Final = 900
+GROUP_BYTES: Final = 1_100  # with the index of an order
 PAUSE_BYTES: Final = 700
 PLAN_BYTES: Final = 400
 AWAITED_BYTES: Final = 250  # a task that others wait for

@@ -11,6 +11,7 @@ from itertools import chain, islice
 from typing import Any, Final, Generic, TypeVar
 
 MAX_PART: Final = 1_000  # a part with more items is split in half
+_NO_BOUNDS: Final[list[Any]] = []  # shared until the first split, because each group has a list
 
 T = TypeVar("T")
 
@@ -24,7 +25,7 @@ class SortedList(Generic[T]):
         self._key = key
         self.size = 0  # public, because hot paths read it faster than they can call ``len``
         self._parts: list[list[T]] = [[]]
-        self._bounds: list[Any] = []  # ``_bounds[i]`` is a lower bound for the keys of part i + 1
+        self._bounds = _NO_BOUNDS  # ``_bounds[i]`` is a lower bound for the keys of part i + 1
         self._highest: Any = None  # an upper bound for all keys
 
     def __len__(self) -> int:
@@ -53,6 +54,7 @@ class SortedList(Generic[T]):
         second = part[MAX_PART // 2 :]
         del part[MAX_PART // 2 :]
         self._parts.insert(number + 1, second)
+        self._bounds = self._bounds or []
         self._bounds.insert(number, self._key(second[0]))
 
     def remove(self, item: T) -> None:

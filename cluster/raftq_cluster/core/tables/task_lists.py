@@ -56,8 +56,9 @@ class ClaimOrder:
 T = TypeVar("T", bound=Item)
 
 
-def _priority_key(task: Item) -> tuple[int, int]:
-    return (-task.shared.priority, task.seq)
+def _priority_key(task: Item) -> int:
+    """Sort like ``(-priority, seq)``. Each group's index would keep such a tuple (``scripts/bench memory``)."""
+    return task.seq - (task.shared.priority << 64) if task.shared.priority else task.seq
 
 
 _KEYS: Final[dict[str, Callable[[Any], Any]]] = {
