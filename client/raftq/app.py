@@ -238,8 +238,9 @@ class App(MigrationHints):
             rate_per_group: like ``rate``, but for each group. For both, the jobs without a group count as one.
             burst: how many jobs these rates let start at once, after an idle period. Default: one second's worth. With
                 1, no second has more starts than the rate. With both rates, it does not raise the default of ``rate``.
-            order: ``"priority"``, ``"fifo"``, or ``"strict"``: the jobs of a ``group`` run one at a time, oldest first,
-                and one that waits for its retry holds back the others. Default: random. Stored like ``max_running``.
+            order: ``"priority"`` (the default: the oldest first among equals), ``"fifo"``, ``"random"``, or ``"strict"``:
+                the jobs of a ``group`` run one at a time, oldest first, and one that waits for its retry holds back the
+                others. Stored like ``max_running``.
             pool: only the workers of this pool run the job, such as those of ``raftq work --pool gpu``. Default:
                 ``"default"``, the pool of the workers that name none.
             schedule: run the job periodically, without arguments: a cron expression with five fields, or an

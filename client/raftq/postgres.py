@@ -84,7 +84,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
             nothing is inserted, but your transaction still commits.
         at: the arrival time in ms since the epoch.
         delay: how long from now the task becomes ready. Pass at most one of ``at`` and ``delay``.
-        priority: higher values are claimed first, in queues with the order ``priority``.
+        priority: higher values are claimed first. A plain queue needs the order ``priority``.
         attempt: the number of earlier failed attempts.
         group: for example a customer. Groups share the workers.
         expires: delete the task if no client has claimed it within this time after it became ready.

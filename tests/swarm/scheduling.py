@@ -21,7 +21,13 @@ from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 from raftq.wire.jobs import is_under
-from raftq.wire.names import MAX_SNOOZE_MS, SUSPECT_EXPIRED_LEASES, role_of, work_queue_of
+from raftq.wire.names import (
+    FUNCTIONS_SUFFIX,
+    MAX_SNOOZE_MS,
+    SUSPECT_EXPIRED_LEASES,
+    role_of,
+    work_queue_of,
+)
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW, OptionalFields
 from raftq_cluster.core.handlers import batches, demand, group_rates
@@ -461,12 +467,14 @@ class TenantDrawer:
         self._has_plans = self._pick((True, False))
         self._has_keys = seed % 4 == 0
         self._has_functions = Random(f"functions {seed}").random() < 0.2  # below ``/a``
+        self._declares = seed % 9 == 2  # ``/a`` itself
 
     def entry(self) -> Entry:
         """Insert, claim, finish or release tasks, change the settings or a plan, or pause or resume."""
         usual = (self._insert, self._insert, self._claim, self._claim, self._finish, self._finish)
         plans = [self._plan] if self._has_plans else []
-        draws = self._random.choices((*usual, self._configure, self._pause, *plans), k=3)
+        records = [self._toggle_record] if self._declares else []
+        draws = self._random.choices((*usual, self._configure, self._pause, *plans, *records), k=3)
         operations = [
             draw()
             for draw in (draws if "/a" in self._machine.queues else [self._configure, self._insert])
@@ -477,10 +485,19 @@ class TenantDrawer:
         pick = self._pick
         values = {"max_running": (1, 3), "max_running_per_group": (1, 2), "rate": ("2/s", "9/s"), "rate_per_group": ("2/s", "1/h"), "burst": (1, 3)}  # fmt: skip
         limits = {name: pick(values[name]) for name in values if self._random.random() < 0.25}
-        order = pick((None, "fifo", "strict", "priority", "priority", "priority"))
+        usual = (None, None, "random") if self._declares else ("priority",) * 3
+        order = pick((None, "fifo", "strict", *usual))
         return op.Configure(
             op.CONFIGURE, (), "", "/a", order, pick((None,) * 9 + (True,)), None, **limits
         )
+
+    def _toggle_record(self) -> op.Modify:
+        """Insert or delete the function record of ``/a``, which changes its default order."""
+        if "/a" in self._machine.docs.functions:
+            docs = op.DocParts(deletes=[op.DocTarget(FUNCTIONS_SUFFIX, "a", 0)])
+        else:
+            docs = op.DocParts([op.DocInsert(FUNCTIONS_SUFFIX, "a", "", "a", value=b"{}")])
+        return op.Modify(op.MODIFY, (), HOLDER, more=op.More(docs))
 
     def _queue(self, *patterns: str) -> Any:
         return self._pick(("/a", "/a/f", "/a/g", *patterns * 2)) if self._has_functions else "/a"

@@ -190,7 +190,7 @@ class RaftqBackend(BaseTaskBackend):
         self._uncommitted = WeakValueDictionary[str, enqueuing.Uncommitted]()  # by id
 
     def _new_app(self) -> App:
-        options = {"attempts": 1, "keep": "1d", "order": "priority"} | self.options
+        options = {"attempts": 1, "keep": "1d"} | self.options
         for own in ("database", "bind_queues", "enqueue_on_commit"):  # the rest goes to app.job
             options.pop(own, None)
         path = options.pop("path", f"/django/{self.alias}")

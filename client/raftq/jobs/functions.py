@@ -155,8 +155,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are waited
                 for automatically.
             after_any_end: run the job even if the jobs in ``after`` are cancelled, are deleted or expire.
-            priority: jobs with a higher priority run first. The function needs ``order="priority"``. A workflow
-                without it only passes the priority on to its children.
+            priority: jobs with a higher priority run first; the default is 0. With an ``order`` other than
+                ``"priority"``, a job refuses it, and a workflow only passes it on to its children.
             group: a customer, a tenant or the like. Groups share the workers, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
             expires: cancel the job if no worker has started it within this time after it was due. Default: the
@@ -178,8 +178,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         after = list(after)  # a generator can be read only once
         if not all(isinstance(job, Job) for job in after):
             raise TypeError(_AFTER_IS_A_LIST)
-        if priority and not (self._spec.config.order == "priority" or self._spec.is_workflow):
-            refuse_options(["priority"], self.queue, 'write @app.job(order="priority")')
+        order = self._spec.config.order or "priority"
+        if priority and order != "priority" and not self._spec.is_workflow:
+            refuse_options(["priority"], self.queue, f'remove order="{order}"')
         options = {
             "key": key,
             "replace": replace or None,

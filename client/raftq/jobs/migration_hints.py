@@ -37,7 +37,7 @@ JOB_OPTION_EQUIVALENTS: Final = _split_keys(
         "rate_limit": "rate=",
         "bind": "raftq.current_job() in the function",
         "acks_late reject_on_worker_lost": "nothing: a job is always acknowledged after it has finished",
-        "priority": 'order="priority", and FUNCTION.options(priority=…).enqueue(…)',
+        "priority": "FUNCTION.options(priority=…).enqueue(…)",
         "unique lock": "FUNCTION.options(key=…).enqueue(…)",
     }
 )

@@ -92,7 +92,7 @@ class InlineJobs(InMemoryApp):
 
     @contextmanager
     def _attached(self, app: WorkerApp) -> Iterator[None]:
-        self._in_memory.client.configure(f"{app.path}/*", order="fifo")
+        self._in_memory.client.configure(f"{app.path}/*", order="priority")  # it stores no records
         with super()._attached(app):
             yield
 

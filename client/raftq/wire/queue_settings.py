@@ -127,6 +127,7 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     queue stays open if a longer pattern has ``"paused": false`` for it.
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
+      For a function that a worker has declared, it is ``priority``: the highest first, and the oldest among equals.
     - ``rate`` and ``rate_per_group`` allow ``burst`` claims at once after an idle period; by default, one second's worth.
       If both are set, ``burst`` can only lower that default for ``rate``.
     - Removing ``paused`` with ``only``, or setting it to false that way, also ends a worker's snooze of the whole queue.

@@ -35,6 +35,7 @@ export interface CallOptions {
 export type Key = string | number | bigint;
 
 export interface RunOptions {
+  /** A 32-bit integer. Higher values run first, unless the function has another `order`. Default: 0. */
   priority?: number | undefined;
   /** The tenant, for fair scheduling and limits. */
   group?: string | undefined;

@@ -12,6 +12,6 @@ def model():
     yield Model()
 
 
-@app.batch_job(size=32, wait="20ms", pool="gpu", order="priority", timeout="1m", keep="1h")
+@app.batch_job(size=32, wait="20ms", pool="gpu", timeout="1m", keep="1h")
 def embed(texts: list[str]) -> list[list[float]]:
     return model().embed(texts)

@@ -35,13 +35,13 @@ def model(texts: list[str]) -> list[list[float]]:
     return [[byte / 256 for byte in digest] for digest in digests]
 
 
-@app.batch_job(size=64, wait="50ms", pool="gpu", order="priority", retry_on=OSError, history=False)
+@app.batch_job(size=64, wait="50ms", pool="gpu", retry_on=OSError, history=False)
 def embed(chunks: list[str]) -> list[list[float]]:
     """A batch mixes documents and tenants. If one chunk makes it fail, only that chunk's document fails."""
     return model(chunks)
 
 
-@app.job(rate_per_group="5/s", burst=1, order="priority", timeout="30s")
+@app.job(rate_per_group="5/s", burst=1, timeout="30s")
 def classify(tenant: str, excerpt: str) -> str:
     """Ask the partner for a label. It allows five calls a second for each tenant."""
     request = urllib.request.Request(f"{PARTNER_URL}/{tenant}/classify", excerpt.encode())
@@ -65,7 +65,7 @@ async def analyze(flow: raftq.AsyncFlow, document: Document) -> tuple[str, list[
     )
 
 
-@app.workflow(keep="1d", order="priority")
+@app.workflow(keep="1d")
 async def ingest(flow: raftq.AsyncFlow, document: Document) -> str:
     """Index an upload. A confidential one waits for a review first."""
     flow.emit({"stage": "analyzing"})
@@ -80,7 +80,7 @@ async def ingest(flow: raftq.AsyncFlow, document: Document) -> str:
     return "indexed"
 
 
-@app.workflow(keep="1m", order="priority", max_running=1)
+@app.workflow(keep="1m", max_running=1)
 async def refresh(flow: raftq.AsyncFlow, tenant: str, id_: str) -> None:
     """Index a stored document again, with today's model. The limit leaves CPU time for the uploads."""
     text = await flow.step(database.text_of, tenant, id_)

@@ -207,3 +207,31 @@ def test_completion_refuses_fields_that_it_would_ignore(
 ) -> None:
     with pytest.raises(InvalidRequest, match="complete"):
         client.modify(changes=[completion(put(client), **fields)])
+
+
+@pytest.mark.parametrize("pattern", [QUEUE, "/shop/*"])
+def test_stored_order_overrides_that_of_a_declared_function(client: Client, pattern: str) -> None:
+    client.configure(pattern, order="random")
+    put(client)
+    declare(client)
+    assert client.queues()[0].order == "random"
+    client.configure(pattern, order=None)
+    assert client.queues()[0].order == "priority"
+
+
+def test_order_is_random_again_without_the_record(client: Client) -> None:
+    declare(client)
+    put(client)
+    assert client.queues()[0].order == "priority"
+    client.modify(doc_deletes=client.docs("/shop/raftq-functions"))
+    assert client.queues()[0].order == "random"
+
+
+def test_claim_shares_a_declared_function_among_groups_of_equal_priority(client: Client) -> None:
+    declare(client)
+    for id_ in ("a1", "a2", "a3", "b1", "b2"):
+        put(client, id=id_, group=id_[0])
+    for id_ in ("c1", "c2"):
+        put(client, id=id_, group="c", priority=1)
+    claimed = [task.id for task in client.claim(QUEUE, limit=7)]
+    assert claimed == ["c1", "c2", "a1", "b1", "a2", "b2", "a3"]

@@ -87,6 +87,28 @@ async def test_worker_dead_letters_only_the_tasks_that_crash_it(client, other, c
     assert await other.tasks("q") == []
 
 
+@pytest.mark.parametrize("concurrency", [1, 8])
+async def test_worker_finishes_jobs_behind_the_oldest_that_crashes_it(
+    client, other, clock, concurrency
+):
+    app, has_crashed, done = raftq.App("/shop"), asyncio.Event(), []
+
+    @app.job
+    async def work(number: int) -> None:
+        if number == 0:
+            has_crashed.set()
+        await clock.sleep(2)
+        done.append(number)
+
+    for number in range(5):
+        await other.put(work.queue, {"number": number})
+    await restart_after_each_crash(
+        lambda: app.worker(client=client, concurrency=concurrency), has_crashed, clock
+    )
+    assert done == [1, 2, 3, 4]
+    assert [task.value for task in await other.tasks(f"{work.queue}/err")] == [{"number": 0}]
+
+
 @pytest.mark.parametrize("poison_steps", [1, 3])
 async def test_worker_fails_only_the_steps_that_crash_it(queue, client, clock, poison_steps):
     has_crashed = asyncio.Event()

@@ -115,7 +115,6 @@ class Case:
     def _function(self):
         own = self._options["@app.job"] | ({"external": True} if self._way == "external" else {})
         defaults = {"keep": "1d"} | ({} if "external" in own else {"attempts": 2, "backoff": 0})
-        defaults |= {"order": "priority"} if self._name == "priority" else {}
         defaults |= {"rate": "9/s"} if self._name == "burst" else {}
         if self._way == "schedule":
             defaults["schedule"] = "1 9 * * *" if self._name == "timezone" else "1 0 * * *"
@@ -211,9 +210,9 @@ def test_table_has_every_option():
     }
 
 
-def test_options_refuses_priority_without_order(app):
-    with pytest.raises(TypeError, match='order="priority"'):
-        app.job(undo).options(priority=3)
+def test_options_refuses_priority_that_the_order_ignores(app):
+    with pytest.raises(TypeError, match='remove order="fifo"'):
+        app.job(order="fifo")(undo).options(priority=3)
 
 
 def test_options_with_expires_of_zero_lifts_expiry(app, jobs):
@@ -273,13 +272,13 @@ def test_retry_if_that_raises_dead_letters_job(app, jobs):
 
 @pytest.mark.parametrize(
     ("setting", "advice"),
-    [({"order": "strict"}, "--order random"), ({"history": 0}, "--history inherit")],
+    [({"order": "strict"}, "--order priority"), ({"history": 0}, "--history inherit")],
 )
 def test_worker_warns_about_setting_that_code_lacks(app, jobs, caplog, setting, advice):
     app.client.configure(app.job(undo).queue, **setting)
     jobs.advance()
     assert f"raftq queues set /shop/undo {advice}" in caplog.text
     caplog.clear()
-    app.client.configure("/shop/undo", order="random", history=None)
+    app.client.configure("/shop/undo", order="priority", history=None)
     jobs.advance()
     assert "raftq queues set" not in caplog.text

@@ -79,7 +79,7 @@ class _Line(NamedTuple):
     "--priority",
     type=int,
     default=0,
-    help="Higher values are claimed first, in queues with priority order.",
+    help="Higher values are claimed first. A plain queue needs the order priority.",
 )
 @click.option(
     "--header",

@@ -58,7 +58,7 @@ _EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 _RESETS: Final = {
     **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group", "burst"), 0),
     "batch_size": 0,
-    "order": "random",
+    "order": "priority",
     "history_ms": "inherit",
 }
 

@@ -181,13 +181,13 @@ class Snapshot:
             else [],
             ((SETTING, *row.stored()) for row in state.settings.rows()),
             # The contents. ``numbered_queues`` are the empty queues whose next serial is remembered.
+            self._doc_records(state.docs.sets()),  # first: a function record orders its queue
             self._queue_records(queues),
             self._log_records(list(state.logs.values())),
             ((QUEUE_THROTTLED, name, ms) for name, (ms, _) in list(limits.waiting.items())),
             ((ENDED, id_) for id_ in sorted(state.links.ended)),
             [(FAILURE, *one) for failures in state.links.failures.values() for one in failures],
             ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
-            self._doc_records(state.docs.sets()),
             self._key_records(state.keys.blocks()),
             _upload_records(state),
         ]

@@ -158,6 +158,7 @@ class DocStore:
         "functions",
         "gc_index",
         "namespaces",
+        "redeclared",
         "set_count",
         "size_bytes",
     )
@@ -171,6 +172,7 @@ class DocStore:
         self.deletion_heap: list[tuple[int, str, str]] = []
         self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
         self.functions: dict[str, Function] = {}  # by queue; derived from the function records
+        self.redeclared: list[str] = []  # queues for ``State.update_redeclared``
         self.size_bytes = self.set_count = 0
         self.bytes_by_prefix: dict[str, int] = {}  # the parts of ``size_bytes``
         # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
@@ -261,6 +263,7 @@ class DocStore:
     def _index_function(self, doc_set: DocSet) -> None:
         """Update ``functions`` after a set's docs have changed."""
         if queue := declared_queue(doc_set.namespace.name, doc_set.key):
+            self.redeclared.append(queue)
             self.functions.pop(queue, None)
             if doc_set.count() == 1:
                 (doc,) = doc_set.docs.values()

@@ -228,7 +228,7 @@ class Queue extends Page {
           <dl class="details">${settingsFor(name).map(({ name: key, title, kind, effect }) => {
             const found = settingOf(name, key, settings)
             return (found || key === 'order') && html`
-              <dt title="${effect}">${title}</dt><dd>${(FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'random'))}
+              <dt title="${effect}">${title}</dt><dd>${(FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'default'))}
               ${found && found.from !== name && html`<small>from ${found.from}</small>`}</dd>`
           })}</dl>
           ${change && html`<p class="note foot">${changed(change, name)}</p>`}

@@ -41,6 +41,18 @@ def test_order_change_sorts_bounded_number_of_tasks_per_entry(group: str) -> Non
     assert counts == [SOME * step - 2 * step for step in range(len(counts))]
 
 
+def test_restore_keeps_the_progress_of_sorting_after_a_declaration() -> None:
+    table = TaskTable()
+    for number in range(TOGETHER):
+        table.insert("/a", str(number))
+    record = op.DocInsert("/raftq-functions", "a", "", "a", value=b"{}")
+    table.do(op.Modify(op.MODIFY, (), "", more=op.More(op.DocParts([record]))))
+    assert table.claim_one("/a").id == "0"
+    table.machine = restore(table.machine.snapshot())
+    assert sorted_count(table) == SOME - 1
+    assert [int(table.claim_one("/a").id) for _ in range(1, TOGETHER)] == [*range(1, TOGETHER)]
+
+
 def test_order_change_applies_immediately_to_new_task() -> None:
     table = TaskTable()
     for number in range(TOGETHER):
