@@ -99,6 +99,10 @@ class Status:
     """The error of the last failed run, with its traceback."""
     progress: Any
     """The progress that the function has set with ``current_job().progress`` or ``flow.progress``, or None."""
+    group: str
+    """The job's group, or "". Check it before you act on an id that a tenant has sent."""
+    key: str
+    """The job's key, or ""."""
 
 
 def _hide_client(method: Any) -> None:
@@ -318,9 +322,14 @@ class Job(MigrationHints, Generic[R_co]):
             with suppress(NotFound):  # the job has just ended
                 waiting = await client.reason(task.id)
                 reason = "" if waiting.code in silent else waiting.text
-        progress, err = decode_header(task.job_header).progress, task.err
         return Status(
-            state=state, reason=reason, attempt=task.attempt, error=err, progress=progress
+            state=state,
+            reason=reason,
+            attempt=task.attempt,
+            error=task.err,
+            progress=decode_header(task.job_header).progress,
+            group=task.group,
+            key=task.key,
         )
 
     async def _cancel(self, client: AsyncClient) -> bool:

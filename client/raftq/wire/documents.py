@@ -707,6 +707,8 @@ class Job(TopLevelReply, kw_only=True):
     state: Open[JobState]
     attempt: int
     arguments: Raw
+    group: str | UnsetType = UNSET
+    key: str | UnsetType = UNSET
     progress: Raw | UnsetType = UNSET
     result: Raw | UnsetType = UNSET
     error: str | UnsetType = UNSET

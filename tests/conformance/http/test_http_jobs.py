@@ -107,6 +107,17 @@ async def test_job_waits_through_renewal_until_job_has_finished() -> None:
     assert (finished["state"], finished["queue"], finished["result"]) == ("finished", "/a", None)
 
 
+async def test_job_has_group_and_key_also_after_its_end() -> None:
+    names = {"group": "acme", "key": "acme/7"}
+    async with serving() as node, node.peer() as peer:
+        insert = {"queue": "/a", "id": "j", "kind": "job", **names}
+        await peer.ask("POST", "/v1/modify", document={"inserts": [insert]})
+        waiting = await job(peer)
+        await peer.ask("POST", "/v1/cancel", document={"ids": ["j"]})
+        cancelled = await job(peer)
+    assert [{name: it[name] for name in names} for it in (waiting, cancelled)] == [names, names]
+
+
 async def test_job_reports_states_before_start_and_cancellation() -> None:
     async with serving() as node, node.peer() as peer:
         inserts = [{"queue": "/a", "id": "first"}, {"queue": "/a", "id": "j", "after": ["first"]}]

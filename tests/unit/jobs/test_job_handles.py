@@ -59,6 +59,17 @@ def test_status_of_external_job_does_not_ask_for_worker() -> None:
         assert approve.options(delay="1h").enqueue(7).status().reason.startswith("it is due in")
 
 
+def test_status_by_id_has_group_and_key() -> None:
+    app = App("/shop")
+
+    @app.job
+    def report() -> None: ...
+
+    with InMemoryApp(app):
+        status = report.job(id=report.options(group="acme", key="acme/7").enqueue().id).status()
+    assert (status.group, status.key) == ("acme", "acme/7")
+
+
 def test_status_has_no_wait_reason_if_job_ends_during_lookup(monkeypatch) -> None:
     app = App("/shop")
     report = app.job(print)

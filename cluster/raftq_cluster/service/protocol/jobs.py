@@ -73,6 +73,8 @@ def job_document(task: wire.Task) -> wire.Job:
         state=task.state,
         attempt=task.attempt,
         arguments=arguments_in(task.value or b""),
+        group=task.group,
+        key=task.key,
         progress=raw_header(task.job_header or b"").progress or UNSET,
         result=raw_result(task.result or b"").value or UNSET if task.state == "finished" else UNSET,
         error=task.cancelled or task.err or UNSET,
