@@ -109,7 +109,7 @@ def test_tutorial_cluster_fails_over(reader: Reader, monkeypatch: pytest.MonkeyP
                 line = dev.stdout.readline()
                 assert line, said
                 said += line
-            monkeypatch.setitem(reader.env, "RAFTQ_URL", re.findall(r"raftq://\S+,\S+", said)[0])
+            monkeypatch.setitem(reader.env, "RAFTQ_URL", re.findall(r"http://\S+,\S+", said)[0])
             with reader.worker("shop"):
                 os.kill(int(leader[1]), signal.SIGKILL)
                 assert reader.run("python shop.py 100 GBP").endswith("120.0\n")

@@ -92,7 +92,8 @@ def _cluster_steps(
     return "\n".join(
         f"  {step}"
         for step in (
-            f"export RAFTQ_URL={cluster_url(layouts)}",
+            # HTTP, because the clients of all languages speak it.
+            "export RAFTQ_URL=http://" + ",".join(str(node.http) for node in layouts),
             *_steps(),
             "raftq cluster",
             f"{kill:<16}  # kills {leader}, the leader: {consequence}",
