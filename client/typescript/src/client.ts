@@ -2,7 +2,7 @@
 import { createHash, randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 import { hasCode, RaftqError } from "./errors.ts";
-import { CALL, checkOptions, INSERT, SCHEDULE, SIGNAL } from "./options.ts";
+import { CALL, checkOptions, checkSelectors, INSERT, SCHEDULE, SIGNAL } from "./options.ts";
 import type { Fields, Method, PagedPath, Path, Reply } from "./routes.ts";
 import { wholeMs } from "./time.ts";
 import { LONG_POLL_MS, Transport } from "./transport.ts";
@@ -55,12 +55,12 @@ export class Client<App = AnyApp> {
     }));
     // Without the claimant, so that another process can repeat the call with its idempotency key.
     const { inserted } = await this.request("POST", "/v1/modify", { inserts }, options);
-    return inserted.map((task) => new Job(this.#transport, task.id, !task.duplicate));
+    return inserted.map((task) => new JobHandle(this.#transport, task.id, !task.duplicate));
   }
 
   /** Returns the handle of an existing job or workflow, without a request. */
   job<R = unknown>(id: string): Job<R> {
-    return new Job(this.#transport, id, false);
+    return new JobHandle(this.#transport, id, false);
   }
 
   /** Starts a workflow, or returns the one that has `key`. */
@@ -72,7 +72,7 @@ export class Client<App = AnyApp> {
     checkOptions(options, [...INSERT, ...CALL]);
     const fields: wire.StartWorkflowRequest = { workflow, arguments: checkArgs(args), ...insertFields(options) };
     const reply = await this.#transport.call<wire.StartWorkflowReply>("POST", "/v1/workflows/start", fields, options);
-    return new Job(this.#transport, reply.id, !reply.duplicate);
+    return new JobHandle(this.#transport, reply.id, !reply.duplicate);
   }
 
   /** Stores a signal for the workflow with this key or id. Returns false if the workflow has ended. */
@@ -113,8 +113,14 @@ export class Client<App = AnyApp> {
   }
 
   #deliver(workflow: string, key: Key | { id: string }, signal: wire.SignalWorkflowRequest, options: SignalOptions) {
-    const target = typeof key === "object" ? { id: key.id } : { workflow, key: keyText(key) };
-    const fields: wire.SignalWorkflowRequest = { ...target, ...signal, signal_id: options.signalId, by: options.by };
+    const target = typeof key === "object" ? { id: key.id } : { key: keyText(key) };
+    const fields: wire.SignalWorkflowRequest = {
+      workflow,
+      ...target,
+      ...signal,
+      signal_id: options.signalId,
+      by: options.by,
+    };
     return this.#transport.call<wire.DeliveryReply>("POST", "/v1/workflows/signal", fields, options);
   }
 
@@ -154,6 +160,7 @@ export class Client<App = AnyApp> {
     options: CallOptions & { group?: string } = {},
   ): Promise<boolean> {
     checkOptions(options, ["group", ...CALL]);
+    checkSelectors(options);
     const fields: wire.DeleteScheduleRequest = { queue: name, key: keyText(key), group: options.group };
     return (await this.#transport.call<wire.DeleteScheduleReply>("POST", "/v1/schedules/delete", fields, options))
       .deleted;
@@ -186,7 +193,10 @@ export class Client<App = AnyApp> {
     return this.request("POST", "/v1/modify", { claimant: this.claimant, ...request, deletes, depends }, options);
   }
 
-  /** Calls any JSON endpoint, with failover. `fields` has the path's `{id}`, and the body or the query. */
+  /**
+   * Calls any JSON endpoint, with failover. `fields` has the path's `{id}`, and the body or the query. A `group`,
+   * `key`, `id`, `ids`, `queue` or `path` that is null, undefined or `[]` is a `TypeError`.
+   */
   async request<M extends Method, P extends Path<M>>(
     method: M,
     path: P,
@@ -194,6 +204,7 @@ export class Client<App = AnyApp> {
     options?: CallOptions,
   ): Promise<Reply<M, P>> {
     checkOptions(options, CALL);
+    checkSelectors(fields);
     // A bulk change needs a time, so that a retry spares later tasks. A caller who repeats a key must repeat that too.
     if (/^\/v1\/(delete|move)-tasks$/.test(path) && !options?.idempotencyKey)
       fields = { before: (await this.request("GET", "/v1/time", {}, options)).now, ...fields };
@@ -226,8 +237,10 @@ export class Client<App = AnyApp> {
   }
 }
 
-/** The handle of a job or workflow. */
-export class Job<R = unknown> {
+/** The handle of a job or workflow. It is an interface, so that a test can fake it. */
+export interface Job<R = unknown> extends Pick<JobHandle<R>, keyof JobHandle<R>> {}
+
+class JobHandle<R> {
   readonly id: string;
   /** False if the job existed already, for example with the same key. */
   readonly isNew: boolean;
@@ -239,6 +252,7 @@ export class Job<R = unknown> {
     this.isNew = isNew;
   }
 
+  /** Returns the job's state. Before you act on an id from a user, check `queue` and `group`. */
   async status(options?: CallOptions): Promise<wire.Job> {
     checkOptions(options, CALL);
     return this.#transport.call<wire.Job>("GET", "/v1/jobs/{id}", { id: this.id }, options).catch(explainMissing);
@@ -251,7 +265,9 @@ export class Job<R = unknown> {
   async result(options: Pick<CallOptions, "signal"> = {}): Promise<R> {
     checkOptions(options, ["signal"]);
     for (;;) {
-      const { state, result = null, error } = await this.#poll<wire.Job>("/v1/jobs/{id}", {}, options.signal);
+      const { state, result, error } = await this.#poll<wire.Job>("/v1/jobs/{id}", {}, options.signal);
+      // A job that is not kept still stays for the readers of its stream.
+      if (state === "finished" && result === undefined) throw notKept("the job's result was not stored");
       if (state === "finished") return result as R;
       if (state === "failed" || state === "cancelled") throw new RaftqError(state, error ?? `job ${this.id}`);
     }
@@ -292,9 +308,12 @@ export class Job<R = unknown> {
 }
 
 function explainMissing(error: Error): never {
-  if (!hasCode(error, "task_not_found")) throw error;
-  const detail = "the job does not exist. A finished job is deleted, unless it has keepMs or its function has keep";
-  throw new RaftqError("task_not_found", detail, { cause: error });
+  throw hasCode(error, "task_not_found") ? notKept("the job does not exist", error) : error;
+}
+
+function notKept(what: string, cause?: Error): RaftqError {
+  const detail = `${what}. A finished job is deleted, unless it has keepMs or its function has keep`;
+  return new RaftqError("task_not_found", detail, { cause });
 }
 
 function checkArgs(args: unknown): Record<string, unknown> {

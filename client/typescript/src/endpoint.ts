@@ -27,7 +27,9 @@ export class Endpoint {
   constructor(url: string, tls: ClientOptions["tls"]) {
     // The message omits the URL, which may contain a secret.
     if (!/^https?:\/\/[^@?#]+$/.test(url))
-      throw new TypeError("a node's URL must be like http://HOST:7677 or https://HOST:7677");
+      throw new TypeError(
+        "a node's URL must be like http://HOST:7677 or https://HOST:7677; raftq:// is only for Python",
+      );
     this.url = new URL(url).href.replace(/\/$/, "");
     this.#protocol = url.startsWith("https:") ? https : http;
     if (tls && this.#protocol === http) throw new TypeError("the option tls needs https:// URLs");

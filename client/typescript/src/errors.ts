@@ -18,6 +18,7 @@ export class RaftqError extends Error {
   readonly retryable: boolean;
   /** If false, the call has changed nothing. If true, repeat it only with `idempotencyKey`. */
   readonly maybeApplied: boolean;
+  /** The key that you gave to a write. If you gave none, the random one of a call that may have been applied. */
   readonly idempotencyKey?: string;
   /** The node's response. */
   readonly problem?: ProblemDetails;
@@ -65,4 +66,16 @@ export class Snooze extends Error {
     this.delayMs = checkRange("delayMs", Number(delayMs), 0);
     this.scope = options.scope ?? "job";
   }
+}
+
+// A process can have two copies of the package, so `instanceof` looks for a symbol that they share.
+for (const [name, type] of Object.entries({ RaftqError, Reject, RetryError, Snooze })) {
+  const brand = Symbol.for(`raftq.${name}`);
+  Object.defineProperty(type.prototype, brand, { value: true });
+  Object.defineProperty(type, Symbol.hasInstance, {
+    value(this: Function, error: unknown): boolean {
+      // An application's subclass inherits this method, and must match only its own instances.
+      return this === type ? brand in Object(error) : this.prototype.isPrototypeOf(error);
+    },
+  });
 }

@@ -1,4 +1,4 @@
-export { Client, Job } from "./client.ts";
+export { Client, type Job } from "./client.ts";
 export { RaftqError, Reject, RetryError, Snooze } from "./errors.ts";
 export type { Fields, Method, PagedPath, Path, Reply } from "./routes.ts";
 export type * from "./types.ts";

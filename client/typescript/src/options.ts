@@ -30,3 +30,13 @@ export function checkOptions<T extends object, Name extends keyof T>(
   const unknown = Object.keys(options).find((name) => !names.includes(name as Name));
   if (unknown) throw new TypeError(`unknown option ${unknown}; expected one of: ${names.join(", ")}`);
 }
+
+const SELECTORS = ["group", "key", "id", "ids", "queue", "path"];
+
+/** Throws a `TypeError` for a selector that the request would omit, so that it would apply to all tenants or jobs. */
+export function checkSelectors(fields: object = {}): void {
+  for (const [name, value] of Object.entries(fields)) {
+    if (SELECTORS.includes(name) && ![value ?? []].flat().length)
+      throw new TypeError(`${name} has no value; omit the field if it should not restrict the request`);
+  }
+}

@@ -47,7 +47,9 @@ export class Transport {
 
   constructor(urls: string[], options: ClientOptions) {
     if (!urls?.length) throw new TypeError("the client needs the URL of at least one node");
-    this.#nodes = urls.map((url) => new Endpoint(url.trim(), options.tls));
+    // As in Python, only the first URL needs its scheme.
+    const scheme = /\w+:\/\//.exec(urls[0]!)?.[0] ?? "";
+    this.#nodes = urls.map((url) => new Endpoint((url.includes("://") ? "" : scheme) + url.trim(), options.tls));
     this.#options = options;
     this.timeoutMs = options.timeoutMs ?? 5_000;
   }
@@ -78,13 +80,13 @@ export class Transport {
       errors.push(reply);
       if (reply.maybeApplied) cluster = attempt.cluster;
       const pauseMs = this.#pauseMs(errors);
-      if (pauseMs === undefined) throw finalError(errors, key);
+      if (pauseMs === undefined) throw finalError(errors, key, options);
       const next = (position + 1) % this.#nodes.length;
       if (this.#current === position) this.#current = next;
       position = next;
       retryUntil = Math.min(retryUntil, performance.now() + timeoutMs);
       // An attempt without time for its response would turn a refusal into an unknown outcome.
-      if (performance.now() + pauseMs + timeoutMs / 10 >= retryUntil) throw finalError(errors, key);
+      if (performance.now() + pauseMs + timeoutMs / 10 >= retryUntil) throw finalError(errors, key, options);
       await sleep(pauseMs, signal);
       const wait_ms = Math.max(1, Math.ceil(waitUntil - performance.now()));
       if (request.waitMs) request = encode(method, path, { ...fields, wait_ms });
@@ -223,12 +225,13 @@ function connectionError(url: string, cause: NodeJS.ErrnoException, isSent: bool
 }
 
 /** Chooses the error of a call from those of its attempts. Only a write has an idempotency key. */
-function finalError(errors: RaftqError[], idempotencyKey?: string): RaftqError {
+function finalError(errors: RaftqError[], idempotencyKey: string | undefined, options: Options): RaftqError {
   // The response of a node that accepts the client says most, and a lost connection least.
   const responses = errors.filter((error) => error.code !== "connection_lost");
   const cause = responses.findLast((error) => !hasCode(error, ...NODE_SPECIFIC)) ?? responses.at(-1) ?? errors.at(-1)!;
   if (!idempotencyKey) return Object.assign(cause, { maybeApplied: false });
-  if ((cause.problem && hasCode(cause, ...DEFINITIVE)) || !errors.some((error) => error.maybeApplied)) return cause;
+  if ((cause.problem && hasCode(cause, ...DEFINITIVE)) || !errors.some((error) => error.maybeApplied))
+    return Object.assign(cause, { idempotencyKey: options.idempotencyKey });
   const detail = `the call may or may not have been applied (${cause.message})`;
   return new RaftqError("outcome_unknown", detail, { cause, idempotencyKey, maybeApplied: true, retryable: true });
 }

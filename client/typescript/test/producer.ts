@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
-import { Client, RetryError, Snooze } from "../src/index.ts";
+import { Client, RaftqError, Reject, RetryError, Snooze } from "../src/index.ts";
 import { kept, newQueue, patient, startWorker, urlOf } from "./support.ts";
 
 export function producerTests(port: number): void {
@@ -122,6 +122,61 @@ export function producerTests(port: number): void {
     await assert.rejects(job.result({ signal: AbortSignal.timeout(20) }), { name: "TimeoutError" });
     startWorker(client, queue, () => 1);
     await assert.rejects(job.result(), { code: "task_not_found", message: /keepMs/ });
+  });
+
+  test("result rejects if only the job's stream was kept", async () => {
+    const job = await client.enqueue("/shop/is_open", {});
+    await assert.rejects(job.result(), { code: "task_not_found", message: /keepMs/ });
+    assert.equal(await (await client.enqueue("/shop/is_open", {}, kept)).result(), true);
+  });
+
+  test("result is null for a kept workflow that returns nothing", async () => {
+    const show = await client.start("/shop/show", { tickets: 0 }, kept);
+    await client.signal("/shop/show", show, "open");
+    assert.equal(await show.result(), null);
+  });
+
+  test("a selector without a value is refused, and does not select everything", async () => {
+    const queue = newQueue();
+    const job = await client.enqueue(queue, {}, { group: "acme", key: 7 });
+    for (const none of [null, undefined, []] as any[]) {
+      const calls = [
+        () => client.request("GET", "/v1/history", { group: none }),
+        () => client.request("GET", "/v1/jobs/{id}", { id: none }),
+        () => client.request("POST", "/v1/delete-tasks", { queue, group: none }),
+        () => client.pages("POST", "/v1/cancel", { queue, key: none }).next(),
+        () => client.pages("POST", "/v1/cancel", { queue, ids: none }).next(),
+        () => client.unschedule(queue, "daily", { group: none }),
+      ];
+      for (const call of calls) await assert.rejects(call, /TypeError: \w+ has no value/, `${call}`);
+    }
+    const { state, group, key } = await job.status();
+    assert.deepEqual([state, group, key], ["waiting", "acme", "7"]);
+  });
+
+  test("signal and update refuse the id of another function's workflow", async () => {
+    const show = await client.start("/shop/show", { tickets: 1 });
+    await assert.rejects(client.signal("/shop/order", show, "open"), { code: "task_not_found" });
+    await assert.rejects(client.update("/shop/order", show, "reserve", 1), { code: "task_not_found" });
+  });
+
+  test("a refusal keeps the caller's idempotency key", async () => {
+    const refused = client.enqueue(newQueue(), {}, { group: "a b", idempotencyKey: "order-7" });
+    await assert.rejects(refused, { code: "invalid", idempotencyKey: "order-7" });
+  });
+
+  test("Client reads a list of URLs as Python does", async () => {
+    await new Client(`${urlOf(1)}, 127.0.0.1:${port}`, patient).request("GET", "/v1/time", {});
+  });
+
+  test("instanceof recognizes the errors of another copy of the package", async () => {
+    const copy = await import(`${import.meta.dirname}/../src/errors.ts?copy`);
+    class Gone extends Reject {}
+    const classes = [RaftqError, Reject, RetryError, Snooze, Gone];
+    const classesOf = (error: unknown) => classes.filter((type) => error instanceof type);
+    assert.notEqual(copy.Reject, Reject);
+    for (const type of classes.slice(0, -1)) assert.deepEqual(classesOf(new copy[type.name](1)), [type]);
+    assert.deepEqual([new Gone(), new Error(), null].map(classesOf), [[Reject, Gone], [], []]);
   });
 
   test("integers keep their precision in arguments, results and streams", async () => {

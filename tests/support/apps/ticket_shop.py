@@ -11,6 +11,12 @@ def price(count: int) -> int:
     raise AssertionError("a TypeScript worker runs this job")
 
 
+@app.job
+def is_open() -> bool:
+    raftq.current_job().emit("checking")
+    return True
+
+
 @app.workflow
 async def order(flow: raftq.AsyncFlow, count: int) -> int:
     discount = await flow.receive("discount", int)

@@ -1,5 +1,5 @@
 // Calls that tsc must accept and refuse, with the types generated from tests/support/apps/catalog.py. It never runs.
-import { Client } from "raftq";
+import { Client, type Job } from "raftq";
 import type { TestsSupportAppsCatalog as Catalog } from "./catalog.js";
 
 const raftq = new Client<Catalog>("http://127.0.0.1:7677");
@@ -67,3 +67,7 @@ await raftq.request("POST", "/v1/groups/pause", { path: "/catalog" });
 (await raftq.request("GET", "/v1/jobs", {})).jobs;
 // @ts-expect-error the reply has no pages
 raftq.pages("GET", "/v1/time", {});
+
+// A test can fake a handle.
+const { status, cancel, stream } = quote;
+({ id: "1", isNew: true, result: async () => 7, status, cancel, stream }) satisfies Job<number>;
