@@ -29,6 +29,13 @@ def test_packed_file_has_release_version_and_no_dependencies(packed: Path) -> No
     assert [it for it in manifest if it.lower().endswith("dependencies")] == ["devDependencies"]
 
 
+def test_packed_file_has_licence_and_loads_as_commonjs(project: Project) -> None:
+    licence = project.folder / "node_modules/raftq/LICENSE"
+    assert licence.read_bytes() == (ROOT / "LICENSE").read_bytes()
+    load = "node --no-experimental-require-module --print \"require('raftq').Client.name\""
+    assert project.run(load) == "Client\n"
+
+
 def test_lock_file_names_no_registry() -> None:
     assert '"resolved"' not in (PACKAGE / "package-lock.json").read_text("utf-8")
 

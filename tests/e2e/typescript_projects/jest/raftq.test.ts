@@ -1,0 +1,4 @@
+import { test } from "@jest/globals";
+import { scenario } from "./scenario";
+
+test("raftq runs jobs", () => scenario());

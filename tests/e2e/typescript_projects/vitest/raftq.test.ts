@@ -1,0 +1,4 @@
+import { test } from "vitest";
+import { scenario } from "./scenario";
+
+test("raftq runs jobs", () => scenario());
