@@ -8,7 +8,10 @@ from typing import Final
 
 import pytest
 
+from tests.support.apps.two_tenants import check_offboarding, function_of_guide
 from tests.support.apps.written import written
+from tests.support.in_process.deployments import over
+from tests.support.in_process.node import MEMORY, http_server
 from tests.typescript.projects import PACKAGE, ROOT, Project
 
 pytestmark = pytest.mark.slow
@@ -41,6 +44,7 @@ def test_lock_file_names_no_registry() -> None:
 
 
 def test_tsc_refuses_wrong_calls_and_accepts_what_python_writes(project: Project) -> None:
+    (project.folder / "offboard.ts").write_text(function_of_guide("ts"))
     with (project.folder / "written.ts").open("a") as file:
         for name, it in written():
             for value, type_ in (
@@ -51,6 +55,20 @@ def test_tsc_refuses_wrong_calls_and_accepts_what_python_writes(project: Project
     project.run(
         "raftq schema tests.support.apps.catalog | json2ts > catalog.d.ts;"
         "raftq schema tests.support.apps.written | json2ts > written_types.d.ts;"
-        f"{TSC} calls.ts written.ts pairs.ts failover.ts contract.ts",
+        f"{TSC} calls.ts written.ts pairs.ts failover.ts contract.ts offboard.ts",
         PYTHONPATH=str(ROOT),
     )
+
+
+@pytest.mark.asyncio
+async def test_offboard_function_of_guide_removes_only_that_tenant(project: Project) -> None:
+    def offboard(group: str) -> bool:
+        main = f"""
+            import * as raftq from "raftq";
+            console.log(await offboard(new raftq.Client("{cluster.url}", {{ timeoutMs: 60_000 }}), "/shop", "{group}"));
+        """
+        (project.folder / "leave.ts").write_text(function_of_guide("ts") + main)
+        return project.run("node leave.ts") == "true\n"
+
+    async with over("http", http_server, MEMORY)() as cluster:
+        await check_offboarding(cluster, offboard)

@@ -48,4 +48,4 @@ def test_typescript_page_runs_as_written(env: dict[str, str], packed: Path, tmp_
                 printed = project.run(command)
         for worker in workers:
             worker.terminate()
-        assert ([it.wait(TIMEOUT_S) for it in workers], outputs) == ([0, 0], 2)
+        assert ([it.wait(TIMEOUT_S) for it in workers], outputs) == ([0, 0], 3)

@@ -41,7 +41,9 @@ class Cluster:
         open_client: Callable[[str | None], AsyncClient],
         open_blocking: Callable[[str | None], Client],
         after_time: Callable[[], None],
+        url: str = "",
     ) -> None:
+        self.url = url
         self.clock = clock
         self._open_client = open_client
         self._open_blocking = open_blocking
@@ -104,6 +106,7 @@ def over(
                     lambda claimant: AsyncClient(url, claimant=claimant),
                     lambda claimant: Client(url, claimant=claimant),
                     node.service.check_due,
+                    url,
                 )
                 try:
                     yield cluster
