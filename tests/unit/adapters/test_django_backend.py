@@ -137,7 +137,8 @@ def test_enqueue_on_commit_can_be_disabled(jobs: InMemoryApp, monkeypatch) -> No
 
 
 @pytest.mark.parametrize("function", [greet, greet_through_orm_thread], ids=["def", "async"])
-def test_logs_option_stores_lines_with_their_task(jobs: InMemoryApp, function: Any) -> None:
+def test_logs_option_stores_lines_with_their_task(jobs: InMemoryApp, function: Any, caplog) -> None:
+    caplog.set_level(logging.INFO)  # a worker leaves it alone, because pytest has root handlers
     results = {name: function.enqueue(name) for name in ("Ada", "Bob")}
     jobs.advance()
     for name, result in results.items():
