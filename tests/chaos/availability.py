@@ -24,6 +24,7 @@ class Gap(NamedTuple):
 
     seconds: float
     faults: frozenset[str]
+    began_s: float  # by the monotonic clock
 
 
 def gaps(history: History, spans: Sequence[Span]) -> Iterator[Gap]:
@@ -37,4 +38,4 @@ def gaps_between(ends_ns: Iterable[int], spans: Sequence[Span]) -> Iterator[Gap]
     for before, after in pairwise(sorted(ends_ns)):
         if after - before > GAP_S * _NS:
             on = {span.fault for span in spans if span.from_ns < after and span.until_ns > before}
-            yield Gap((after - before) / _NS, frozenset(on))
+            yield Gap((after - before) / _NS, frozenset(on), before / _NS)

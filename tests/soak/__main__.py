@@ -17,6 +17,7 @@ from tests.checkers.history import HARNESS_ERROR
 from tests.soak.checks import GUARANTEES, check
 from tests.soak.events import Drained, Events, Fault, Request, Started, Usage
 from tests.soak.options import EVENTS, arguments
+from tests.soak.pauses import describe_pauses
 from tests.soak.resources import trends
 from tests.soak.run import Run
 
@@ -53,7 +54,7 @@ def result_of(events: Events, spans: list[Span]) -> Result:
     return result
 
 
-def conclude(events: Events, report_path: str) -> int:
+def conclude(events: Events, folder: Path, report_path: str) -> int:
     """Print the statistics and the conclusion, write the report, and return the exit code."""
     timeline = timeline_of(events)
     results, statistics = [result_of(events, timeline.spans)], []
@@ -62,6 +63,7 @@ def conclude(events: Events, report_path: str) -> int:
         seconds = events[Request][-1].at_s - started.at_s
         statistics = ["", f"{started.description}: {seconds / 60:.1f} minutes"]
         statistics += report.tables(results, seconds)
+        statistics += ["", *describe_pauses(results[0].gaps, started, folder)]
     say("\n".join(statistics))
     if levels := [f"  {trend}" for trend in trends(events)]:
         statistics += ["", "resource levels in the three periods after the warm-up", *levels]
@@ -73,7 +75,8 @@ def main() -> int:
     """Run the test, and return the exit code."""
     options = arguments()
     if options.check:
-        return conclude(Events.read(Path(options.check, EVENTS)), options.report)
+        folder = Path(options.check)
+        return conclude(Events.read(folder / EVENTS), folder, options.report)
     folder = Path(options.out or tempfile.mkdtemp(prefix="raftq-soak-")).resolve()
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -83,7 +86,7 @@ def main() -> int:
         return Verdict.INCONCLUSIVE.value
     say(f"seed {options.seed}; files in {folder}")
     asyncio.run(Run(options, folder).run())
-    code = conclude(Events.read(folder / EVENTS), options.report)
+    code = conclude(Events.read(folder / EVENTS), folder, options.report)
     if code == Verdict.PASSED.value and not options.out:
         shutil.rmtree(folder, ignore_errors=True)
     return code

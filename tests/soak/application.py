@@ -1,4 +1,4 @@
-"""The application under test: a shop with jobs, a schedule and workflows.
+"""The application under test: a shop with jobs, schedules and workflows.
 
 Its retention periods are short, so that its data reaches a plateau within minutes.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import raftq
-from tests.soak.events import Counted, Event, Ran, Stepped, record
+from tests.soak.events import Counted, Event, Ran, Reported, Stepped, record
 
 EVENTS_VARIABLE: Final = "SOAK_EVENTS"
 RECEIPTS: Final = "/receipts/all"
@@ -23,6 +23,7 @@ LEASE_S: Final = 10
 MAX_RUNNING: Final = 3  # of ``sync``
 RATE: Final = 4  # of ``notify``, per second
 TICK_S: Final = 5
+REPORT_S: Final = 1_200  # the interval of each tenant's schedule
 KEEP_S: Final = 180  # also how long a key deduplicates
 HISTORY_S: Final = 300
 UNDO_OF: Final = {"reserve": "unreserve", "pay": "refund"}  # in the order of the steps
@@ -105,6 +106,11 @@ async def notify(item: str, payload: str) -> None:
 async def tick() -> None:
     job = raftq.current_job()
     _store_receipt(due_ms=job.task.scheduled_at, claimed_ms=job.task.modified)
+
+
+async def report() -> None:
+    job = raftq.current_job()
+    _record(Reported(job.group, job.task.scheduled_at or 0, job.id))
 
 
 def _step(item: str, step: str, *inputs: str) -> str:
@@ -226,6 +232,7 @@ class Shop:
         self.sync = app.job(max_running=MAX_RUNNING, **common)(sync)
         self.notify = app.job(rate=f"{RATE}/s", **common)(notify)
         app.job(schedule=f"{TICK_S}s", expires=_TICK_EXPIRES_S, history=HISTORY_S)(tick)
+        self.report = app.job(history=HISTORY_S)(report)
         pack_job, ship_job = app.job(history=HISTORY_S)(pack), app.job(history=HISTORY_S)(ship)
         estimate_job = app.job(history=HISTORY_S)(estimate)
 

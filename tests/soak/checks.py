@@ -15,6 +15,7 @@ from tests.soak.application import (
     CHUNKS,
     MAX_RUNNING,
     RATE,
+    REPORT_S,
     TENANT_RATE,
     TICK_S,
     UNDO_OF,
@@ -35,10 +36,12 @@ from tests.soak.events import (
     LoadEnded,
     Output,
     Ran,
+    Reported,
     Request,
     Restored,
     Returned,
     RolledBack,
+    Scheduled,
     Searched,
     Stepped,
     Streamed,
@@ -66,6 +69,7 @@ GUARANTEES: Final = (
     Guarantee("A batch fails only the job with the bad item", "batches of several jobs", ("wrong batch",)),
     Guarantee("Large arguments and results arrive intact", "large documents", ("wrong document",)),
     Guarantee("A schedule fires once per tick", "ticks", ("tick repeated", "tick missed")),
+    Guarantee("Each tenant's schedule enqueues each run once", "runs of tenants' schedules", ("wrong schedule",)),
     Guarantee("A FIFO queue delivers each group in order", "FIFO messages", ("out of order",)),
     Guarantee("A workflow's step has one result", "step results", ("step has two results",)),
     Guarantee("Only failed workflows are undone, newest step first", "undone steps", ("wrong undo",)),
@@ -95,7 +99,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
     for counted in events[Counted]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
-    for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _order, _steps,
+    for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _reports, _order, _steps,
                  _updates, _undos, _streams, _outputs, _forks, _rollbacks, _disks, _history, _backups, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
@@ -197,6 +201,18 @@ def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:
                 yield f"tick missed: {queue} at {later.due_ms - _TICK_MS}"
         if settled_ms and (not ticks or ticks[-1].claimed_ms < settled_ms):
             yield f"tick missed: {queue} did not fire until the end"
+
+
+def _reports(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """No fault lasts as long as the interval, so no run may be skipped."""
+    runs = _grouped(events[Reported], lambda it: it.tenant)
+    settled_ms = events[LoadEnded][0].now_ms - _LAST_TICK_MS if events[Drained] else 0
+    for schedule in events[Scheduled]:
+        jobs = Counter({it.job: it.due_ms for it in runs.get(schedule.tenant, ())}.values())
+        evidence["runs of tenants' schedules"] += jobs.total()
+        for due_ms in sorted({*jobs, *range(schedule.due_ms, settled_ms, REPORT_S * 1_000)}):
+            if jobs[due_ms] != 1 or (due_ms - schedule.due_ms) % (REPORT_S * 1_000):
+                yield f"wrong schedule: {schedule.tenant} has {jobs[due_ms]} jobs for {due_ms}"
 
 
 def _order(events: Events, evidence: Counter[str]) -> Iterator[str]:

@@ -20,6 +20,7 @@ from tests.soak.application import (
     POISON,
     QUOTE_STEPS,
     RECEIPTS,
+    REPORT_S,
     Shop,
     digest_of,
     pages_of,
@@ -34,6 +35,7 @@ from tests.soak.events import (
     Delivered,
     Forked,
     Returned,
+    Scheduled,
     Searched,
     Ticked,
     Updated,
@@ -72,6 +74,24 @@ class Clients:
         self.shops = {path: Shop(path, self._for_jobs) for path in set(APP_OF.values())}
         self._readers = Readers(traffic, node_urls, seed)
         self._unsearched: dict[str, raftq.Task] = {}  # receipts, by item
+
+    async def set_schedules(self, count: int) -> None:
+        """Give so many tenants a schedule. A hundred are due at a time, spread over the interval."""
+        first_s = int(time.time()) + 10
+
+        async def set_one(number: int, start_s: int) -> None:
+            tenant = f"tenant-{number}"
+            report = self.shops["/shop"].report.options(key=tenant, group=tenant)
+            times = raftq.Schedule(REPORT_S, start=datetime.fromtimestamp(start_s, UTC))
+            due = await self._traffic.request("jobs", "schedule", partial(report.aschedule, times))
+            assert due is not None
+            self._traffic.record(Scheduled(tenant, round(due.timestamp() * 1_000)))
+
+        for first in range(0, count, 100):
+            start_s = first_s + REPORT_S * first // count
+            await asyncio.gather(
+                *(set_one(it, start_s) for it in range(count)[first : first + 100])
+            )
 
     def producers(self) -> list[Coroutine[Any, Any, None]]:
         produce = self._traffic.produce

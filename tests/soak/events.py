@@ -22,6 +22,7 @@ class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
 
 class Started(Event):
     description: str
+    unix_s: float = msgspec.field(default_factory=time.time)  # the time of the nodes' logs
 
 
 class LoadEnded(Event):
@@ -124,6 +125,21 @@ class Ticked(Event):
     task: str
     due_ms: int
     claimed_ms: int
+
+
+class Scheduled(Event):
+    """A tenant's schedule was set, and its first run is due then."""
+
+    tenant: str
+    due_ms: int
+
+
+class Reported(Event):
+    """A run of a job that a tenant's schedule has enqueued."""
+
+    tenant: str
+    due_ms: int
+    job: str
 
 
 class Stepped(Event):

@@ -41,6 +41,7 @@ class Options(NamedTuple):
 
     minutes: float
     waiting: int
+    schedules: int
     seed: int
     report: str
     out: str
@@ -57,6 +58,8 @@ def arguments() -> Options:
     add("--minutes", type=float, default=60.0, help="how long to run (default 60)")
     add("--waiting", type=int, default=200_000, metavar="N",
         help="tasks that wait for the whole run (default 200000)")  # fmt: skip
+    add("--schedules", type=int, default=10_000, metavar="N",
+        help="tenants whose schedule runs every 20 minutes (default 10000)")  # fmt: skip
     add("--seed", type=int, default=time.time_ns() % 2**32,
         help="seed of the faults and the workload (default: random)")  # fmt: skip
     add("--report", default="build/soak.html", metavar="FILE",
@@ -69,8 +72,8 @@ def arguments() -> Options:
     options = Options(**vars(parser.parse_args()))
     if not 0 < options.minutes < math.inf:
         parser.error("--minutes must be a positive number")
-    if options.waiting < 1:
-        parser.error("--waiting must be a positive number")
+    if min(options.waiting, options.schedules) < 1:
+        parser.error("--waiting and --schedules must be positive numbers")
     if options.out and any(Path(options.out).glob("*")):
         parser.error(f"--out: {options.out} is not empty")
     if options.check and not Path(options.check, EVENTS).is_file():

@@ -109,7 +109,7 @@ class Run:
         stack.callback(cluster.close, keep=True)
         await cluster.start_all()
         if can_mount:
-            state_bytes = _DISK_BYTES_PER_TASK * self._options.waiting
+            state_bytes = _DISK_BYTES_PER_TASK * (self._options.waiting + self._options.schedules)
             cluster.nodes[small_disk.NODE].disk.resize(disks.DISK_BYTES + state_bytes)
         # A restart hides a leak, so only faults of the network hit this node.
         cluster.nodes["n1"].is_busy = True
@@ -133,6 +133,7 @@ class Run:
         stack.push_async_callback(clients.close)
         state = LargeState(traffic, clients.client, self._options.waiting)
         await state.fill()
+        await clients.set_schedules(self._options.schedules)
         sqs = SqsClients(traffic, endpoints, seed)
         await sqs.create_queues()
         sampler = Sampler(traffic, cluster, workers, self._folder / "objects")

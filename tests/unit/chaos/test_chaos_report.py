@@ -25,20 +25,20 @@ def ended(kind: str, at_s: float, status: str = DONE) -> Call:
 def test_gaps_names_active_faults() -> None:
     history = History(calls=[ended("modify", 1.0), ended("enq", 4.5), ended("claim", 5.0)])
     spans = [Span(0, 2 * S, "kill"), Span(4 * S, 9 * S, "slow"), Span(5 * S, 6 * S, "pause")]
-    assert list(gaps(history, spans)) == [Gap(3.5, frozenset({"kill", "slow"}))]
+    assert list(gaps(history, spans)) == [Gap(3.5, frozenset({"kill", "slow"}), 1.0)]
 
 
 def test_gaps_ignores_reads_and_unknown_outcomes() -> None:
     between = [ended("modify", 2.0, UNKNOWN), ended("read", 2.5)]
     history = History(calls=[ended("modify", 1.0), *between, ended("ack", 3.5)])
-    assert list(gaps(history, [])) == [Gap(2.5, frozenset())]
+    assert list(gaps(history, [])) == [Gap(2.5, frozenset(), 1.0)]
 
 
 def test_statistics_lists_faults_requests_and_outages() -> None:
     result = Result(
         1, [], Counter(kill=2), Counter(slow=1),
         Counter({("taskq", "enq", "done"): 5, ("taskq", "enq", "store_full"): 1}),
-        Counter(), [Gap(2.25, frozenset({"kill"}))], 0.5,
+        Counter(), [Gap(2.25, frozenset({"kill"}), 0)], 0.5,
     )  # fmt: skip
     text = "\n".join(report.statistics(Options(7, 5), "network namespaces", [result], 60.0))
     assert "5 nodes with network namespaces, seed 7: 1 round in 60 s" in text

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from tests.chaos.availability import Gap
 from tests.chaos.guarantees import guarantee_of
 from tests.chaos.timeline import MEMORY
 from tests.soak import events as e
@@ -12,6 +13,7 @@ from tests.soak.__main__ import conclude
 from tests.soak.application import CHUNKS
 from tests.soak.checks import GUARANTEES, check
 from tests.soak.events import Event, Events
+from tests.soak.pauses import describe_pauses
 
 HOUR_S = 3_600
 END_MS = 79_000
@@ -65,6 +67,7 @@ SKIPPING = [it._replace(cursor=it.cursor + (it.cursor > 2)) for it in STREAM.in_
 REFUND, UNRESERVE = step("order/2", "refund", "pay a"), step("order/2", "unreserve", "reserve a")
 CORRECT: list[Event] = [
     e.Started("a test", at_s=0),
+    e.Scheduled("acme", 5), e.Reported("acme", 5, "a"), e.Reported("acme", 5, "a"),
     *(event for item in ("charge/1", "large/1", "fifo/0", "fifo/3", "order/1") for event in delivered(item)),
     e.Submitted("message/1"),  # its outcome is unknown
     e.Deduplicated("charge/1", ("a", "a")),
@@ -115,6 +118,9 @@ DOCTORED = [
     ("limit exceeded", plus(synced(0.5))),
     ("rate exceeded", plus(notified(9_600), notified(9_700))),
     ("tenant's rate exceeded", plus(classified(10_499))),
+    ("wrong schedule", plus(e.Reported("acme", 5, "b"))),
+    ("wrong schedule", plus(e.Reported("acme", 6, "b"))),
+    ("wrong schedule", plus(e.Scheduled("beta", 5))),
     ("tick repeated", plus(tick(5_000, late_ms=20))),
     ("tick missed", [*without(tick(10_000, 5_500)), tick(10_000, 4_000)]),
     ("tick missed", without(tick(20_000, app="/steady"))),
@@ -205,16 +211,16 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 29 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 30 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),
     ],
 )
 def test_conclude_ends_with_the_verdict(
-    events: list[Event], code: int, verdict: str, capsys: pytest.CaptureFixture[str]
+    events: list[Event], code: int, verdict: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert conclude(Events(events), "") == code
+    assert conclude(Events(events), tmp_path, "") == code
     assert capsys.readouterr().out.splitlines()[-1].startswith(verdict)
 
 
@@ -223,3 +229,13 @@ def test_events_read_ignores_an_incomplete_last_line(tmp_path: Path) -> None:
     e.record(path, event)
     path.write_bytes(path.read_bytes() + b'{"type":"Ack')
     assert Events.read(path)[e.Acknowledged] == [event]
+
+
+def test_describe_pauses_shows_only_what_was_logged_then(tmp_path: Path) -> None:
+    line = '{"event": "late", "ms": 9, "ts": "1970-01-01T00:00:%dZ"}\n'
+    (tmp_path / "n1.log").write_text(line % 28 + line % 32 + line % 34 + '{"eve')
+    started = e.Started("a test", unix_s=20, at_s=100)
+    assert [*describe_pauses([Gap(2, frozenset(), 110)], started, tmp_path)] == [
+        "writes paused for 2.0 s after 10 s (no fault)",
+        "  n1 +2.0 s  late ms=9",
+    ]
