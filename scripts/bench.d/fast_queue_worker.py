@@ -103,8 +103,9 @@ async def measure(library: Library) -> dict[str, float]:
         )
 
     await library.enqueue(0.0)  # connects
+    singles = [await calls_a_second(lambda: library.enqueue(0.0), 1) for _ in range(SINGLES)]
     figures = {
-        "awaited_a_second": await calls_a_second(lambda: library.enqueue(0.0), SINGLES),
+        "awaited_a_second": statistics.median(singles),  # as in ``job_worker.py``
         "concurrent_a_second": await calls_a_second(call_concurrently, 1) * CALLERS * CALLS,
         "batched_a_second": await calls_a_second(library.enqueue_batch, BATCHES) * BATCH,
     }

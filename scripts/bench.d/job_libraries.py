@@ -1,8 +1,8 @@
-"""Compare raftq with popular job libraries on empty jobs: throughput and enqueue latency.
+"""Compare raftq with popular job libraries on jobs of 1 KB with kept results, and on empty jobs with tuned workers.
 
 usage: job_libraries.py [--rounds N] [--scale X]
 
-Each library uses its own worker with two processes. raftq has one node, and the others have one Redis. Both servers
+Each library uses its own worker. raftq has one node, and the others have one Redis. Both servers
 sync before each response. The libraries are installed in a separate environment on the first run. Without the
 program ``redis-server``, only raftq is measured.
 """
@@ -20,6 +20,7 @@ PACKAGES: Final = ("celery[redis]==5.7.0", "dramatiq[redis]==2.2.1", "taskiq==0.
 # Some seconds of work for each library.
 RAFTQ_JOBS: Final = 100_000
 JOBS: Final = {"Dramatiq 2.2": 10_000, "Taskiq 0.13": 15_000, "Celery 5.7": 3_000}
+KEPT_JOBS: Final = 3_000
 
 RATE: Final = Quantity("2 worker processes", "jobs/s")
 ASYNC_RATE: Final = Quantity("2 worker processes, async def", "jobs/s")
@@ -31,12 +32,16 @@ def measure(scale: float, system: str) -> dict[Quantity, float]:
     python = sys.executable if system == RAFTQ else python_with("job-peers", PACKAGES)
     jobs = round(JOBS.get(system, RAFTQ_JOBS) * scale)
     run = partial(measure_library, interpreter=python, program="job_worker.py", size=jobs)
-    measured = run("raftq, def" if system == RAFTQ else system.split(maxsplit=1)[0])
+    name = system.split(maxsplit=1)[0]
+    measured = run("raftq, def" if system == RAFTQ else name)
     figures = {RATE: measured["jobs_a_second"]}
     if measured["enqueue_ms"] is not None:
         figures[LATENCY] = measured["enqueue_ms"]
     if system == RAFTQ:
         figures[ASYNC_RATE] = run("raftq, async def")["jobs_a_second"]
+    for workload in () if name == "Taskiq" else ("1 KB, defaults", "1 KB, 16 slots"):
+        measured = run(f"{name}, {workload}", size=round(KEPT_JOBS * scale))
+        figures[Quantity(workload, "jobs/s")] = measured["jobs_a_second"]
     return figures
 
 

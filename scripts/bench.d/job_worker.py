@@ -1,4 +1,4 @@
-"""An empty job of one library, run by the library's own worker: two processes, and jobs that already wait.
+"""A backlog of one library's jobs, run by its own worker. A job is empty, or takes 1 KB and returns it as a kept result.
 
 usage: job_worker.py JOBS
 
@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +28,12 @@ WORKERS: Final = {
     "Dramatiq": "dramatiq job_worker --processes 2 --threads 8",
     "Celery": "celery --app job_worker worker --concurrency 2 --loglevel ERROR",
     "Taskiq": "taskiq worker job_worker:broker --workers 2 --max-async-tasks 64",
+    "raftq, 1 KB, defaults": "raftq work job_worker",
+    "raftq, 1 KB, 16 slots": "raftq work job_worker --concurrency 16",
+    "Dramatiq, 1 KB, defaults": "dramatiq job_worker",
+    "Dramatiq, 1 KB, 16 slots": "dramatiq job_worker --processes 1 --threads 16",
+    "Celery, 1 KB, defaults": "celery --app job_worker worker",
+    "Celery, 1 KB, 16 slots": "celery --app job_worker worker --concurrency 16",
 }
 LIBRARY: Final = os.environ["LIBRARY"]
 URL: Final = os.environ["URL"]
@@ -34,13 +41,19 @@ ONES: Final = 500  # jobs that are enqueued sequentially
 POLL_S: Final = 0.02
 WORKER_S: Final = 300.0  # for all jobs
 END_S: Final = 5.0
+TEXT: Final = os.urandom(500).hex()
 
 enqueue: Callable[[int], None]
 """Enqueue so many jobs."""
 enqueue_one: Callable[[], object] | None = None
-"""Enqueue one job and wait for the response, as a web request does; None: only an event loop can."""
+"""Enqueue one job and wait for the response, as a web request does; None: this is not measured."""
 left: Callable[[], int]
 """Count the unfinished jobs."""
+
+
+def echo(text: str) -> str:
+    return text
+
 
 if LIBRARY.startswith("raftq"):
     import raftq
@@ -50,22 +63,27 @@ if LIBRARY.startswith("raftq"):
 
         @app.job
         def nothing() -> None: ...
-    else:
+    elif LIBRARY == "raftq, async def":
 
         @app.job
         async def nothing() -> None: ...
 
-    enqueue_one = nothing.enqueue
+    if "1 KB" in LIBRARY:
+        job = app.job(keep="1d")(echo)
+        send_one: Callable[[], object] = partial(job.enqueue, TEXT)
+    else:
+        job = nothing
+        send_one = enqueue_one = job.enqueue
 
     def enqueue(jobs: int) -> None:
         while jobs > 0:
             with app.batch():
                 for _ in range(min(jobs, 1_000)):
-                    nothing.enqueue()
+                    send_one()
             jobs -= 1_000
 
     def left() -> int:
-        queues = app.client.queues(exact="/bench/nothing")
+        queues = app.client.queues(exact=job.queue)
         return queues[0].tasks if queues else 0
 
 else:
@@ -109,6 +127,32 @@ if LIBRARY == "Celery":
 
     def left() -> int:
         return int(store.llen("celery") + store.hlen("unacked"))
+
+
+if "1 KB" in LIBRARY and not LIBRARY.startswith("raftq"):
+    # In a database of their own, so that Redis counts them.
+    results: Any = redis.Redis.from_url(f"{URL}1")
+    if LIBRARY.startswith("Celery"):
+        import celery
+
+        app = celery.Celery(broker=URL, backend=f"{URL}1")
+        send_one = partial(app.task(name="echo")(echo).delay, TEXT)
+    else:
+        import dramatiq
+        from dramatiq.brokers.redis import RedisBroker
+        from dramatiq.results import Results
+        from dramatiq.results.backends import RedisBackend
+
+        dramatiq.set_broker(RedisBroker(url=URL))
+        dramatiq.get_broker().add_middleware(Results(backend=RedisBackend(client=results)))
+        send_one = partial(dramatiq.actor(store_results=True)(echo).send, TEXT)
+
+    def enqueue(jobs: int) -> None:
+        for _ in range(jobs):
+            send_one()
+
+    def left() -> int:
+        return int(sys.argv[1]) - int(results.dbsize())
 
 
 if LIBRARY == "Taskiq":
