@@ -4,7 +4,7 @@ Each setting is a field of :class:`Settings`, with its bounds and a description.
 settings are built on that class, and :data:`SETTINGS` is derived from it. The options of ``raftq queues set``, the form
 on the dashboard and the table in ``docs/reference`` are generated from :data:`SETTINGS`. In the client, only
 :class:`Changes` repeats the names, because editors cannot show generated keyword arguments. For a new setting, the node
-needs changes too: see ``cluster/DESIGN.md``.
+needs changes too: see ``.github/CONTRIBUTING.md``.
 """
 
 from typing import (

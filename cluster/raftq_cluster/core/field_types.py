@@ -56,7 +56,7 @@ ReasonCode: TypeAlias = Annotated[
 
 
 class OptionalFields(NamedTuple):
-    """Fields that few tasks have, with their defaults. ``cluster/DESIGN.md`` says how to add one.
+    """Fields that few tasks have, with their defaults. ``.github/CONTRIBUTING.md`` says how to add one.
 
     They form one tuple at the end of an insert and of a task, so that tasks without them need no extra space. Each
     default is false, and ``with_fields`` leaves out the trailing ones; see ``trimming``.

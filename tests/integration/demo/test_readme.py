@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -31,7 +32,7 @@ def test_readme_job_and_workflow_print_their_results(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_readme_curl_example_completes_a_job_through_three_nodes(tmp_path: Path) -> None:
+def test_readme_curl_and_text_examples_work_through_three_nodes(tmp_path: Path) -> None:
     requirements.program("curl")
     readme = (REPOSITORY / "README.md").read_text("utf-8")
     (script,) = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
@@ -45,3 +46,9 @@ def test_readme_curl_example_completes_a_job_through_three_nodes(tmp_path: Path)
         with Client(cluster.text_url()) as client:
             assert client.tasks("/shop/resize") == []
             assert [task.value for task in client.tasks("/shop/publish")] == [{"file": "small.png"}]
+        exchange = re.findall(r"^    (.*?) +→ +(.*)$", readme, re.MULTILINE)
+        for (request, response), node in zip(exchange, cluster.nodes.values(), strict=True):
+            host, port = node.facts["text"].split(":")
+            with socket.create_connection((host, int(port)), RUN_S) as it, it.makefile() as lines:
+                it.sendall(f"{request}\n".encode())
+                assert lines.readline() == f"{response}\n"

@@ -1,4 +1,4 @@
-"""A simulated later version: a copy of the sources, changed by the recipes in ``cluster/DESIGN.md``.
+"""A simulated later version: a copy of the sources, changed by the recipes in ``.github/CONTRIBUTING.md``.
 
 It adds the task field ``later_note``, the setting ``later_limit``, the operation ``later_pause``, the reason
 ``later_delayed``, unused options, and a migration. The edits name definitions instead of quoting code, so that they
@@ -26,7 +26,7 @@ class _Package:
         path = self.folder / f"{module}.py"
         text = path.read_text("utf-8")
         ends = [node.end_lineno or 0 for node in ast.parse(text).body if _name_of(node) == name]
-        assert ends, f"{module} has no {name}: update this recipe, also in cluster/DESIGN.md"
+        assert ends, f"{module} has no {name}: update this recipe, also in .github/CONTRIBUTING.md"
         lines = text.split("\n")
         lines.insert(ends[-1], indent + dedent(code))
         path.write_text("\n".join(lines), "utf-8")

@@ -4,7 +4,7 @@ Only the ``raftqd pg`` commands change the schema; a node never does. Several of
 first takes a lock, and the others find the work done.
 
 A node accepts a later schema, because it must keep running during a rolling upgrade, and start again after a rollback.
-So a migration only adds (``cluster/DESIGN.md``). What locks an old node out is the log format.
+So a migration only adds (``.github/CONTRIBUTING.md``). What locks an old node out is the log format.
 
 The name of the schema is put into SQL without quotes. ``check`` and ``migrate`` validate it with
 ``check_name``. Before you pass a name to another function of this module, call ``check_name`` yourself.
