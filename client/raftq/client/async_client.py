@@ -767,7 +767,7 @@ class AsyncClient:
         path: str | None = None,
         *,
         queue: str = "",
-        group: str | None = None,
+        group: str | UnsetType = UNSET,
         key: str = "",
         text: str = "",
         id: str = "",  # noqa: A002 - the field's name
@@ -1501,6 +1501,8 @@ def refuse_blocked(task: Task) -> None:
 
 def _fields(arguments: Mapping[str, Any]) -> dict[Any, Any]:
     """Return keyword arguments as fields of a request, in which None leaves a field unset."""
+    if arguments.get("group", "") is None:  # a missing tenant must not select all tenants
+        raise InvalidRequest("group is None: leave it out to select all groups")
     return {name: UNSET if value is None else value for name, value in arguments.items()}
 
 

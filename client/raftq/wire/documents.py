@@ -620,9 +620,9 @@ class TaskFilter(Document):
 
 
 class Filters(TypedDict, total=False):
-    """The fields of :class:`TaskFilter` as keyword arguments. Only None selects all groups."""
+    """The fields of :class:`TaskFilter` as keyword arguments. A ``group`` that is None or empty is refused."""
 
-    group: str | None
+    group: str
     err: str
     error: str
     origin: str

@@ -420,6 +420,13 @@ async def test_empty_group_is_refused_and_does_not_select_all(method, arguments)
         assert len(await client.tasks(MAIL)) == 1
 
 
+@pytest.mark.parametrize("method", ["jobs", "cancel", "requeue", "delete_tasks", "delete_history"])
+async def test_group_none_is_refused_and_does_not_select_all(method):
+    async with joined_shards() as shards, client_of(shards["main"]) as client:
+        with pytest.raises(InvalidRequest, match="group is None"):
+            await getattr(client, method)(path=MAIL, group=None)
+
+
 @on_each_store
 async def test_cancel_reaches_a_workflow_before_its_children_even_later_ones(shop):
     await shop.client.put_many([Insert("/shop/sync", {}, id="w", kind="workflow", group="acme")])
