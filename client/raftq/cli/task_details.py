@@ -35,7 +35,7 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "queue", printable(work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue)
     if task.key:
         yield "key", printable(task.key) + (", which a later task has now" if task.replaced else "")
-    yield from _relation_fields(task)
+    yield from _optional_fields(task)
     if is_done_queue(task.queue):
         yield from _ended_job_fields(task)
     elif task.cancelled:
@@ -62,11 +62,11 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
         yield "error", _indent(task.err)
 
 
-def _relation_fields(task: "Task") -> Iterator[tuple[str, str]]:
-    links = {"group": task.group, "parent": task.parent}
+def _optional_fields(task: "Task") -> Iterator[tuple[str, str]]:
+    fields = {"group": task.group, "priority": str(task.priority or ""), "parent": task.parent}
     if task.scheduled_at is not None:
-        links["schedule"] = f"{task.schedule or 'in code'}, due {local_clock(task.scheduled_at)}"
-    yield from ((label, printable(name)) for label, name in links.items() if name)
+        fields["schedule"] = f"{task.schedule or 'in code'}, due {local_clock(task.scheduled_at)}"
+    yield from ((label, printable(text)) for label, text in fields.items() if text)
 
 
 def _ended_job_fields(task: "Task") -> Iterator[tuple[str, str]]:

@@ -64,6 +64,11 @@ def test_get_shows_result_and_retention_of_finished_job():
     assert shown[3] == "reason    on request"
 
 
+def test_get_shows_priority():
+    client = RecordingClient(tasks=[task(priority=9)])
+    assert "priority  9\n" in invoke(client, "get", "t1", "-o", "table").out
+
+
 def test_get_shows_wait_reason_and_remedy():
     reason = Reason(code="paused", text="the queue emails is paused", do="raftq queues resume a")
     lines = invoke(RecordingClient(tasks=[task()], reason=reason), "get", "t1", "-o", "table").out
