@@ -141,6 +141,9 @@ class RunState:
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
             )
+        # In a batch, ``@app.headers`` does not see this job's context, and may return a default tenant.
+        if spec_of(self._function).config.batch_size:
+            insert.headers = {**(insert.headers or {}), **job_state.app_headers(self.task)}
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.add(job, insert)
 

@@ -146,6 +146,25 @@ def test_middleware_of_batch_sees_only_shared_headers(app, jobs, is_async, secon
     assert [it.result() for it in handles] == [[shared, "acme"], [shared, second]]
 
 
+def test_follow_ups_of_mixed_batch_keep_the_headers_of_their_own_jobs(app, jobs):
+    app.headers(lambda _job: {"tenant": tenant.get() or "public"})
+    seen = []
+
+    @app.job
+    def notify() -> None:
+        seen.append(raftq.current_job().headers["tenant"])
+
+    @app.batch_job(size=2)
+    def store(_rows: list[int]) -> None:
+        for job in raftq.current_jobs():
+            job.then(notify)
+
+    for name in ("acme", "beta"):
+        as_tenant(name, store.enqueue, 0)
+    jobs.advance()
+    assert sorted(seen) == ["acme", "beta"]
+
+
 def test_middleware_that_cannot_restore_header_fails_attempt(app, jobs):
     @app.middleware
     def restore(job):
