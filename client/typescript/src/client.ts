@@ -114,13 +114,8 @@ export class Client<App = AnyApp> {
 
   #deliver(workflow: string, key: Key | { id: string }, signal: wire.SignalWorkflowRequest, options: SignalOptions) {
     const target = typeof key === "object" ? { id: key.id } : { key: keyText(key) };
-    const fields: wire.SignalWorkflowRequest = {
-      workflow,
-      ...target,
-      ...signal,
-      signal_id: options.signalId,
-      by: options.by,
-    };
+    const { signalId, by } = options;
+    const fields: wire.SignalWorkflowRequest = { workflow, ...target, ...signal, signal_id: signalId, by };
     return this.#transport.call<wire.DeliveryReply>("POST", "/v1/workflows/signal", fields, options);
   }
 

@@ -36,7 +36,7 @@ const SELECTORS = ["group", "key", "id", "ids", "queue", "path"];
 /** Throws a `TypeError` for a selector that the request would omit, so that it would apply to all tenants or jobs. */
 export function checkSelectors(fields: object = {}): void {
   for (const [name, value] of Object.entries(fields)) {
-    if (SELECTORS.includes(name) && ![value ?? []].flat().length)
+    if (SELECTORS.includes(name) && (typeof value === "function" || ![value ?? []].flat().length))
       throw new TypeError(`${name} has no value; omit the field if it should not restrict the request`);
   }
 }

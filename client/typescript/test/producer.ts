@@ -139,7 +139,7 @@ export function producerTests(port: number): void {
   test("a selector without a value is refused, and does not select everything", async () => {
     const queue = newQueue();
     const job = await client.enqueue(queue, {}, { group: "acme", key: 7 });
-    for (const none of [null, undefined, []] as any[]) {
+    for (const none of [null, undefined, [], () => "acme"] as any[]) {
       const calls = [
         () => client.request("GET", "/v1/history", { group: none }),
         () => client.request("GET", "/v1/jobs/{id}", { id: none }),
