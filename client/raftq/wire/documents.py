@@ -404,7 +404,7 @@ class JobCompletion(Document):
     its function. Without either it is deleted, and the response shows it as it was. With ``error``, it has failed, which
     counts as an attempt: it is dead-lettered, or if it is a child, its workflow gets the error. A cancelled job ends as
     cancelled, unless the request also has inserts, docs or logs: then it fails with ``dependency``. To retry a job, change
-    it instead. ``log`` is as in a delete.
+    it instead. ``result`` is null by default. ``log`` is as in a delete.
 
     ``error_code`` selects the exception that a child raises in its workflow: ``Reject``, ``WorkTimeoutError`` or
     ``TooLarge``. The default is ``RuntimeError``. The exception's message is the first line of ``error``.

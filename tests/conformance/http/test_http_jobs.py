@@ -59,6 +59,13 @@ async def test_completion_keeps_job_and_its_key_as_the_function_says(keep_ms: in
     assert ("duplicate" in again) == bool(keep_ms)
 
 
+async def test_completion_without_result_stores_null() -> None:
+    """Clients take a missing result for one that was not kept."""
+    async with serving() as node, node.peer() as peer:
+        await peer.ask("POST", "/v1/modify", document={"completions": [await claimed(peer, {})]})
+        assert (await job(peer))["result"] is None
+
+
 async def test_completion_refuses_error_code_without_error() -> None:
     async with serving() as node, node.peer() as peer:
         completion = await claimed(peer, {}) | {"error_code": "rejected"}

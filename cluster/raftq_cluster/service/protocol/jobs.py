@@ -48,8 +48,8 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
         if not completion.error:
             raise Refusal("invalid", "error_code needs an error", field=path)
         change.result = Raw(json.encode({"error_code": completion.error_code}))
-    if not isinstance(completion.result, UnsetType):
-        change.result = Raw(json.encode({"value": completion.result}))
+    if not completion.error:
+        change.result = Raw(json.encode({"value": completion.result or None}))
     return change
 
 
