@@ -16,12 +16,13 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.rules import FEATURES, FIRST, NEWEST
 from tests.support.state_machine.golden import VECTORS, fingerprint
-from tests.swarm import steps
+from tests.swarm import contention, steps
 from tests.swarm.episode import Episode, seed_of
 from tests.swarm.generator import Generator
 
 EPISODES: Final = 200
 LARGE_EPISODES: Final = 5  # further ones with large values
+CONTENDED_EPISODES: Final = 60  # further ones from ``contention``
 OUTAGE: Final = b""  # in place of an entry
 FIRST_NAMES: Final = VECTORS / "format_1.txt"  # the ``declared_names`` of the first format
 
@@ -100,13 +101,19 @@ def _record(seed: int) -> GoldenEpisode:
         elif not isinstance(step, steps.Entry | steps.Backup):
             continue
         episode.run([step])
+    assert replay(log, NEWEST).digest() == episode.primary.digest()
+    return _freeze(log)
+
+
+def _freeze(log: list[bytes]) -> GoldenEpisode:
     machine = replay(log, NEWEST)
-    assert machine.digest() == episode.primary.digest()
     return GoldenEpisode(log, fingerprint(machine), [*map(encode_chunk, machine.snapshot())])
 
 
 if __name__ == "__main__" and not path_of(NEWEST).exists():
-    packed = msgpack.packb([_record(seed) for seed in range(-LARGE_EPISODES, EPISODES)])
+    recorded = [_record(seed) for seed in range(-LARGE_EPISODES, EPISODES)]
+    recorded += [_freeze(contention.draw_log(seed)) for seed in range(CONTENDED_EPISODES)]
+    packed = msgpack.packb(recorded)
     path_of(NEWEST).write_bytes(zlib.compress(packed, 9))
     if NEWEST == FIRST:
         FIRST_NAMES.write_text("\n".join([*sorted(declared_names()), ""]), "utf-8")

@@ -1,5 +1,9 @@
 """A log format never changes once it is frozen. If a test here fails, see ``core/rules.py``; keep the golden file."""
 
+import inspect
+import textwrap
+from typing import Any
+
 import pytest
 
 from raftq_cluster.codec.entries import decode_entry
@@ -7,6 +11,8 @@ from raftq_cluster.codec.snapshots import decode_chunk
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.rules import FIRST, NEWEST
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.settings import SettingsRow
 from tests.support.state_machine.golden import fingerprint
 from tests.swarm import frozen
 
@@ -35,3 +41,29 @@ def test_golden_logs_of_the_newest_format_have_every_operation() -> None:
     entries = [data for episode in frozen.read(NEWEST) for data in episode.log if data]
     segments = [segment for data in entries for segment in decode_entry(data).segments]
     assert {operation[0] for segment in segments for operation in segment} >= set(Machine.handlers)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "clause", "replacement"),
+    [
+        (Queue, "is_round_robin", "self.rate is not None", "False"),
+        (Queue, "is_round_robin", "self.rate.is_bottleneck(self.empty_at_us, now_ms)", "True"),
+        (Queue, "is_round_robin", "self.batch_size > 1", "False"),
+        (Queue, "is_round_robin", "not self.batch_per_group", "True"),
+        (SettingsRow, "group_rate", "self.rate is not None", "False"),
+        (SettingsRow, "group_rate", "self.rate is not None", "True"),
+        (SettingsRow, "group_rate", "self.rate_per_group is None", "True"),
+    ],
+)
+def test_golden_logs_detect_a_changed_claim_rule(
+    owner: type, method: str, clause: str, replacement: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original, changed = getattr(owner, method), dict[str, Any]()
+    source = textwrap.dedent(inspect.getsource(original))
+    assert clause in source
+    exec(source.replace(clause, replacement), original.__globals__, changed)  # noqa: S102 - our own source
+    monkeypatch.setattr(owner, method, changed[method])
+    assert any(
+        fingerprint(frozen.replay(episode.log, NEWEST)) != episode.fingerprint
+        for episode in frozen.read(NEWEST)[-frozen.CONTENDED_EPISODES :]
+    )
