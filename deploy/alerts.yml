@@ -31,6 +31,13 @@ groups:
           summary: "Cluster {{ $labels.cluster }} cannot commit writes"
           description: It has no leader, the leader's disk is stalled, or PostgreSQL does not respond. `raftq check` says which, and what to do.
 
+      - alert: RaftqNodesDiverged
+        expr: max by (cluster) (raftq_problems{kind="nodes_diverged"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of cluster {{ $labels.cluster }} differ"
+          description: Nodes on one PostgreSQL database can lose tasks or deliver them twice. `raftq check` names the nodes, and docs/recovery.md says what to do.
+
       - alert: RaftqNodeLost
         expr: max by (cluster, node) (raftq_problems{kind="node_lost"}) > 0
         for: 30s

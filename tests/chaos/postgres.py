@@ -343,6 +343,11 @@ class PostgresRun:
         await load.check()
         result.counts.update(load.evidence())
         result.counts["state comparisons"] = 1  # ``check`` compares the listings of all nodes
+        result.broken += [
+            f"replicas differ: {id_} has logged a mismatch of the applied hashes"
+            for id_, node in deployment.nodes.items()
+            if "this replica differs" in node.logs()
+        ]
         result.counts["undecided"] = len(load.undecided)
         self._timeline.add_round(load.history, spans)
         result.gaps = list(gaps(load.history, spans))

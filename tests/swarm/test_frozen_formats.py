@@ -61,7 +61,7 @@ def test_golden_logs_detect_a_changed_claim_rule(
     original, changed = getattr(owner, method), dict[str, Any]()
     source = textwrap.dedent(inspect.getsource(original))
     assert clause in source
-    exec(source.replace(clause, replacement), original.__globals__, changed)  # noqa: S102 - our own source
+    exec(source.replace(clause, replacement), original.__globals__, changed)
     monkeypatch.setattr(owner, method, changed[method])
     assert any(
         fingerprint(frozen.replay(episode.log, NEWEST)) != episode.fingerprint

@@ -135,6 +135,7 @@ class ProblemsRequest(Document):
 ProblemKind: TypeAlias = Literal[
     "no_leader",  # the node reaches no leader, or no PostgreSQL
     "cannot_commit",  # there is a leader, but it cannot commit
+    "nodes_diverged",  # two nodes on one PostgreSQL database have different states
     "workers_stalled",  # tasks wait, and those that take all slots of their workers do not end
     "node_lost",  # a node is unreachable
     "code_mismatch",  # no worker's code matches some workflows or jobs

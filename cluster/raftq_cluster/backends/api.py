@@ -178,6 +178,7 @@ class MemberStatus(NamedTuple):
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
     has_lost_commits: bool = False  # it has stopped, because the leader lacks committed entries
+    has_diverged: bool = False  # its applied hash differs from this node's, and both keep running
     outage: str = ""  # why it has been unable to serve for some seconds; "" if it can serve
 
 

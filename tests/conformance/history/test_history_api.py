@@ -320,7 +320,7 @@ async def test_postgres_history_does_not_cover_entries_that_the_database_has_los
         async with served(node.backend, history, node.pass_ms) as site:
             await site.client.configure("/shop/*", history="7d")
             await site.finish("kept")
-            last = node.backend.applied()
+            last = node.backend.status().index
             await site.finish("lost")
             await person.execute(f"DELETE FROM {database.schema}.log WHERE index > {last}")
             with suppress(BackendError):

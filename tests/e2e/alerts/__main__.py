@@ -31,6 +31,7 @@ RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
 # A busy machine makes nodes slow, and the state of its disk is not ours to choose.
 RECORDED_ONLY: Final = {
     "RaftqNodeLagging",
+    "RaftqNodesDiverged",  # test_postgres_hash_check.py has the real problem
     "RaftqWorkersStalled",  # e2e_dashboard_stall.py has the real problem
     "RaftqHighEventLoopDelay",
     "RaftqMemoryFillingUp",
@@ -56,6 +57,7 @@ tests:
   - interval: 15s
     input_series:
       - {series: 'raftq_problems{cluster="c", kind="node_lagging", node="n3"}', values: 1x40}
+      - {series: 'raftq_problems{cluster="c", kind="nodes_diverged", node="n2"}', values: 1x40}
       - {series: 'raftq_problems{cluster="c", kind="workers_stalled", queue="/a"}', values: 9x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.1"}', values: 0+1x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.2"}', values: 0+2x40}
@@ -79,6 +81,7 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="RaftqNodeLagging", node="n3"}', value: 1}
+          - {labels: '{alertname="RaftqNodesDiverged"}', value: 1}
           - {labels: '{alertname="RaftqWorkersStalled"}', value: 1}
           - {labels: '{alertname="RaftqHighEventLoopDelay", instance="a"}', value: 1}
           - {labels: '{alertname="RaftqClusterUnreachable"}', value: 1}

@@ -26,6 +26,8 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
+from raftq_cluster.backends.postgres.hash_check import Applied, HashCheck
+from raftq_cluster.backends.postgres.log_connection import START
 from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.config import StartError
@@ -33,6 +35,7 @@ from raftq_cluster.version import VERSION
 
 HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polling the log
 POLL_S: Final = 0.05  # polling interval without notifications
+RUNNING_S: Final = 5  # a node counts as running if its last heartbeat is more recent
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
 # Notifications and heartbeats may be lost, so their commits need not wait for a disk or a standby.
 _NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
@@ -45,16 +48,16 @@ _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
-    INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers, warnings,
-        max_stored_bytes, needed_index)
-    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11 FROM {no_wait}
+    INSERT INTO {schema}.member (session, name, http, text, version, applied, applied_id, applied_hash, reads_format,
+        workers, warnings, max_stored_bytes, needed_index)
+    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 FROM {no_wait}
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
         workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at,
-        needed_index = excluded.needed_index)
+        needed_index = excluded.needed_index, applied_id = excluded.applied_id, applied_hash = excluded.applied_hash)
 SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers, m.warnings,
     m.max_stored_bytes,
     greatest(extract(epoch FROM clock_timestamp() - m.seen_at) * 1000, 0)::bigint,
-    greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint
+    greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint, m.applied_id, m.applied_hash
 FROM {schema}.member m
 WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} s' ORDER BY m.name, m.session
 """
@@ -82,8 +85,10 @@ class Peer(NamedTuple):
     max_stored_bytes: int
     silent_ms: int  # since the node last updated its row
     up_ms: int
+    applied_id: UUID = START.id
+    applied_hash: str = ""
 
-    def status(self) -> MemberStatus:
+    def status(self, verified: int | None) -> MemberStatus:
         return MemberStatus(
             id=self.name,
             role="leader",
@@ -97,6 +102,8 @@ class Peer(NamedTuple):
             workers=self.workers,
             up_ms=self.up_ms,
             warnings=tuple(self.warnings),
+            verified=verified or 0,
+            has_diverged=verified is None,
         )
 
 
@@ -110,10 +117,6 @@ class InsertLimits(NamedTuple):
 
 class Reader(Protocol):
     """What this module needs from the node that reads the log."""
-
-    def applied(self) -> int:
-        """Return the index of the last applied entry."""
-        ...
 
     def oldest_needed_index(self) -> int:
         """Return the log index of the oldest state whose values the node may still read."""
@@ -155,8 +158,10 @@ class Peers:
         self._limits = LastingFailure("the limits for SQL inserts cannot be published")
         self._notices = LastingFailure("the other nodes cannot be notified")
         self.failures = (self._heartbeats, self._limits, self._notices)
+        self._mismatch = LastingFailure("this replica differs from those of other nodes")
         self._has_rejected = False  # the table ``rejected`` has rows
         self.others: Sequence[Peer] = ()  # as of the last heartbeat
+        self.hashes = HashCheck(Applied(*START, ""))  # the backend keeps it up to date
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
         self.workers: WorkersOf = list
@@ -171,7 +176,7 @@ class Peers:
             http=self.http,
             text=self.text,
             version=VERSION,
-            applied=self._reader.applied(),
+            applied=self.hashes.own[-1].log_index,
             reads_format=self._reads_format,
             workers=(),  # the service adds these and the warnings
             warnings=(),
@@ -179,7 +184,8 @@ class Peers:
             silent_ms=0,
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
-        return tuple(node.status() for node in (this_node, *self.others))
+        others = [peer.status(self.hashes.verified.get(peer.session, 0)) for peer in self.others]
+        return this_node.status(max((it.verified for it in others), default=0)), *others
 
     def max_memory(self) -> NodeLimit:
         """Return the lowest ``max_stored_bytes`` of the other nodes."""
@@ -237,7 +243,7 @@ class Peers:
             self.http,
             self.text,
             VERSION,
-            self._reader.applied(),
+            *self.hashes.own[-1],
             self._reads_format,
             encode_workers(self.workers()),
             list(self.warnings()),
@@ -252,6 +258,12 @@ class Peers:
             self.others = [
                 peer._replace(workers=decode_workers(cast(bytes, peer.workers))) for peer in peers
             ]
+            running = [peer for peer in self.others if peer.silent_ms < RUNNING_S * 1000]
+            self.hashes.compare(
+                {it.session: Applied(it.applied, it.applied_id, it.applied_hash) for it in running}
+            )
+            if names := ", ".join(it.id for it in self.members() if it.has_diverged):
+                self._mismatch.note(names)
 
     async def _update_limits(self) -> None:
         sql = _UPDATE_LIMITS.format(schema=self._database.schema, no_wait=_NO_WAIT)
@@ -273,7 +285,7 @@ class Peers:
         while True:
             await self._has_appended.wait()
             self._has_appended.clear()
-            index = str(self._reader.applied())
+            index = str(self.hashes.own[-1].log_index)
             if await self._try_fetch(self._notices, _NOTIFY, self._channel, index) is None:
                 self._has_appended.set()
                 await asyncio.sleep(HEARTBEAT_S)
@@ -301,5 +313,5 @@ class Peers:
     def _on_notification(self, payload: bytes) -> None:
         """Handle a notification. Its payload is a log index, or empty if an application has inserted tasks."""
         is_index = payload.isdigit() and len(payload) <= _MAX_INDEX_DIGITS
-        if not is_index or int(payload) > self._reader.applied():
+        if not is_index or int(payload) > self.hashes.own[-1].log_index:
             self._was_notified.set()

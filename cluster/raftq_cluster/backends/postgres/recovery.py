@@ -18,6 +18,7 @@ from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
+from raftq_cluster.backends.postgres.notifications import RUNNING_S
 from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.postgres.values import TableReader
 from raftq_cluster.backends.values.loading import ValueLoader
@@ -25,7 +26,6 @@ from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import NEWEST
 
-RUNNING_S: Final = 5  # a node counts as running if its last heartbeat is more recent
 _ROWS: Final = (
     "SELECT index, id, at, epoch, kind, format, entry FROM {schema}.log"
     " WHERE index > $1 ORDER BY index"

@@ -142,6 +142,15 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
                 do=f"read diverged.txt in the data directory of {member.id}",
                 node=member.id,
             )
+        elif member.has_diverged:
+            yield Problem(
+                kind="nodes_diverged",
+                severity="critical",
+                what=f"The replicas of {' and '.join(sorted((status.node, member.id)))} differ",
+                why="They got different results from the same log, so tasks can be lost or delivered twice.",
+                do="stop one of them: see 'PostgreSQL nodes have diverged' in docs/recovery.md",
+                node=member.id,
+            )
         elif member.role == "lost":
             why = f"Its process has exited, its disk is stalled, or it cannot be reached at {member.peer}."
             if member.disk_stalled:

@@ -115,6 +115,8 @@ CREATE UNLOGGED TABLE raftq.member (
     text text NOT NULL,
     version text NOT NULL,
     applied bigint NOT NULL,            -- log index
+    applied_id uuid NOT NULL,           -- of that entry
+    applied_hash text NOT NULL,         -- after that entry
     reads_format smallint NOT NULL,     -- the newest log format that it knows
     workers bytea NOT NULL,             -- its workers, as MessagePack
     warnings text[] NOT NULL,           -- its problems, which the other nodes report too
