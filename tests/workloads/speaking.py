@@ -13,7 +13,7 @@ PATIENT_S: Final = 7.0  # or longer than the five seconds in which a node says t
 # The node has answered that nothing was done, and that another attempt may fare better.
 NOT_DONE: Final = frozenset({"unavailable", "store_full", "too_busy", "request_timeout"})
 # The answer of the state machine, good for ever.
-DECIDED: Final = frozenset({"dependency", "task_not_found"})
+DECIDED: Final = frozenset({"dependency", "task_not_found", "schedule_not_found"})
 
 Address = Callable[[str, str], tuple[str, int]]
 """(node, door) -> host and port."""
