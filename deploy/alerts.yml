@@ -106,8 +106,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Tasks of {{ $labels.queue }} hold the workers' slots and do not end; {{ $value }} tasks are waiting"
-          description: "They hang, or there are too few workers for such long tasks. See them: raftq jobs {{ $labels.queue }} --state running"
+          summary: "Tasks of {{ $labels.queue }} hold all slots of their workers, limit or schedule, and do not end; {{ $value }} tasks are waiting"
+          description: "They hang, or there are too few slots for such long tasks. See them: raftq jobs {{ $labels.queue }} --state running"
 
       - alert: RaftqHighRetryRate
         expr: max by (cluster, queue) (raftq_problems{kind="tasks_retrying"}) > 0
@@ -141,12 +141,13 @@ groups:
           description: Their runs cannot be enqueued, for example because a queue is full. `raftq check` says why.
 
       - alert: RaftqQueueBacklog
-        expr: max by (cluster, queue) (raftq_problems{kind="queue_backlog"}) > 0
-        for: 2m
+        # The range bridges the runs between two snoozes of a queue.
+        expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="queue_backlog"}[1m])) > 0
+        for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} tasks of {{ $labels.queue }} have waited too long, or soon will"
-          description: Its workers are too few or too slow. Tasks that a limit or a pause holds back do not count. `raftq check` says more.
+          description: Its workers are too few or too slow, its limit is too low, or it stays snoozed. `raftq check` says more.
 
       - alert: RaftqHighEventLoopDelay
         expr: histogram_quantile(0.9, sum by (cluster, instance, le) (rate(raftq_event_loop_delay_seconds_bucket[5m]))) > 0.1

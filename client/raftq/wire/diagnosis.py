@@ -136,7 +136,7 @@ ProblemKind: TypeAlias = Literal[
     "no_leader",  # the node reaches no leader, or no PostgreSQL
     "cannot_commit",  # there is a leader, but it cannot commit
     "nodes_diverged",  # two nodes on one PostgreSQL database have different states
-    "workers_stalled",  # tasks wait, and those that take all slots of their workers do not end
+    "workers_stalled",  # tasks wait, and those that take all slots of their workers, limit or schedule do not end
     "node_lost",  # a node is unreachable
     "code_mismatch",  # no worker's code matches some workflows or jobs
     "node_lagging",  # a node runs but cannot serve, usually because it is far behind

@@ -76,7 +76,8 @@ class Queue(TopLevelReply, kw_only=True):
 class QueuesTotal(TopLevelReply, kw_only=True):
     """The numbers of tasks in all queues that match, by state.
 
-    ``demand`` is ``claimable`` + ``claimed``: the tasks that workers could be running now. Scale workers by it.
+    Scale workers by ``demand``. It is ``claimable`` + ``claimed``, but while too few workers run to reach a rate limit, its
+    waiting tasks count up to half the number of its claimed ones.
     """
 
     queues: int

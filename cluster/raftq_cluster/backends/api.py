@@ -422,7 +422,7 @@ class EventListener(Protocol):
         """Called after :meth:`applied` with the entry's events for the job history, if it has any."""
         ...
 
-    def logged(self, ids: Sequence[str]) -> None:
+    def logged(self, now_ms: int, ids: Sequence[str]) -> None:
         """Called with ``ApplyResult.logged`` if an applied entry has added to logs or written docs."""
         ...
 

@@ -105,7 +105,7 @@ class LogBackend(ABC):
             if applied.history:
                 self._event_listener.record_history(index, machine.now_ms, applied.history)
         if applied.logged and self._event_listener is not None:
-            self._event_listener.logged(applied.logged)
+            self._event_listener.logged(machine.now_ms, applied.logged)
         if self._ready_listener is not None:
             self._ready_listener(machine.still_claimable(applied.ready))
         if not self._is_tick_scheduled and machine.is_behind():

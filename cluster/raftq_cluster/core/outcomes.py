@@ -394,6 +394,8 @@ class QueueStats(NamedTuple):
     plans: int | None = None  # how many of its groups have a plan; None if none has
     claimable: int = 0  # the ready tasks that nothing holds back; see ``handlers/demand``
     claimable_since: int | None = None
+    demand: int = 0
+    timeout_ms: int = 0  # that of the function's jobs; 0 if it has declared none
 
 
 class Pause(NamedTuple):
@@ -455,6 +457,7 @@ class QueueTotals(NamedTuple):
     suspended: int = 0
     claimable: int = 0
     claimable_since: int | None = None
+    demand: int = 0
 
 
 class Failure(NamedTuple):

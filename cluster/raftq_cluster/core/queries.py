@@ -61,7 +61,7 @@ class Tasks(NamedTuple):
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
     lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result is the
     latest use of that key of ``queue``, in whichever queue it is now. With ``schedule``, it is the runs in ``queue`` of
-    its schedule with that key, oldest first. Result: ``list[TaskRow]``.
+    its schedule with that key, oldest first; without ``queue``, those of all schedules. Result: ``list[TaskRow]``.
 
     The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
     """

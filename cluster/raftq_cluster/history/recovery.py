@@ -28,7 +28,7 @@ class ReplayedHistory:
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Ignore the events."""
 
-    def logged(self, ids: Sequence[str]) -> None:
+    def logged(self, now_ms: int, ids: Sequence[str]) -> None:
         """Ignore the growth of logs."""
 
     def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:

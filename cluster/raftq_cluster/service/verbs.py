@@ -202,11 +202,7 @@ async def _queues(service: ServiceApi, document: queues.QueuesRequest) -> Result
     answer = await service.read(query, stale=document.consistency == "stale")
     total, rows = answer.value if by_size else (None, answer.value)
     items = await convert_rows(rows, responses.queue_document)
-    total_document = (
-        UNSET
-        if total is None
-        else queues.QueuesTotal(**total._asdict(), demand=total.claimable + total.claimed)
-    )
+    total_document = UNSET if total is None else queues.QueuesTotal(**total._asdict())
     return answer.index, queues.QueuesReply(queues=items, total=total_document)
 
 

@@ -21,6 +21,7 @@ import yaml
 from free_ports import free_address
 from raftq import Client, Insert
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+from raftq_cluster.service.diagnostics.stalled_workers import STALLED_MS
 from tests.support.client.schedules import set_schedule
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.node import REPOSITORY
@@ -32,7 +33,6 @@ RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
 RECORDED_ONLY: Final = {
     "RaftqNodeLagging",
     "RaftqNodesDiverged",  # test_postgres_hash_check.py has the real problem
-    "RaftqWorkersStalled",  # e2e_dashboard_stall.py has the real problem
     "RaftqHighEventLoopDelay",
     "RaftqMemoryFillingUp",
     "RaftqDiskFillingUp",
@@ -40,7 +40,6 @@ RECORDED_ONLY: Final = {
     "RaftqValuesRepaired",
 }
 SCRAPE_S: Final = 5
-SILENCE_S: Final = 60  # within it, a node reports a growing backlog
 QUEUES: Final = 200
 CERTIFICATES: Final = (("ca", "ca.pem"), ("cert", "n1.pem"), ("key", "n1.key"))
 CONFIG: Final = f"""
@@ -58,7 +57,6 @@ tests:
     input_series:
       - {series: 'raftq_problems{cluster="c", kind="node_lagging", node="n3"}', values: 1x40}
       - {series: 'raftq_problems{cluster="c", kind="nodes_diverged", node="n2"}', values: 1x40}
-      - {series: 'raftq_problems{cluster="c", kind="workers_stalled", queue="/a"}', values: 9x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.1"}', values: 0+1x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.2"}', values: 0+2x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="+Inf"}', values: 0+2x40}
@@ -82,7 +80,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftqNodeLagging", node="n3"}', value: 1}
           - {labels: '{alertname="RaftqNodesDiverged"}', value: 1}
-          - {labels: '{alertname="RaftqWorkersStalled"}', value: 1}
           - {labels: '{alertname="RaftqHighEventLoopDelay", instance="a"}', value: 1}
           - {labels: '{alertname="RaftqClusterUnreachable"}', value: 1}
           - {labels: '{alertname="RaftqMemoryFillingUp", instance="a"}', value: 1}
@@ -181,6 +178,26 @@ def hold_back_tenants(client: Client) -> None:
 def add_tenants_tasks(client: Client) -> None:
     """Let the backlog of each of those tenants grow."""
     client.put_many([Insert("/sync", 1, group=it) for it in ("busy", "throttled", "paused")])
+
+
+def hang(prometheus: Prometheus, client: Client) -> None:
+    """Let a function hang at its limit, while the tenants' backlogs grow and the busy one makes progress."""
+    client.configure("/shop/hung", max_running=2)
+    client.put_many([Insert("/shop/hung", number) for number in range(5)])
+    assert len(client.claim("/shop/hung", limit=9, lease="1h")) == 2
+    began_s = time.monotonic()
+    while (waited_s := time.monotonic() - began_s) < STALLED_MS / 1_000 + 4 * SCRAPE_S:
+        client.put("/paused")
+        add_tenants_tasks(client)
+        (task,) = [it for it in client.tasks("/sync", state="claimed") if it.group == "busy"]
+        client.modify(deletes=[task])
+        client.claim("/sync", lease="1h")
+        expected = {"/shop/hung"} if waited_s > STALLED_MS / 1_000 else set()
+        firing = {it.get("queue") for it in prometheus.alerts()}
+        assert firing <= expected, prometheus.ask("ALERTS or raftq_problems > 0")
+        time.sleep(1)
+    sys.stdout.write("silent: a healthy cluster, and tenants at their limits\n")
+    prometheus.fires("RaftqWorkersStalled", queue="/shop/hung")
 
 
 def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
@@ -288,12 +305,7 @@ def main() -> None:
         until(lambda: len(prometheus.ask("up == 1")) == len(nodes), "Prometheus sees all nodes")
         until(lambda: prometheus.alerts() == [], "all is well")
         prometheus.fired.discard("RaftqClusterUnreachable")
-        for _ in range(SILENCE_S):
-            client.put("/paused")
-            add_tenants_tasks(client)
-            assert prometheus.alerts() == [], prometheus.ask("ALERTS or raftq_problems > 0")
-            time.sleep(1)
-        sys.stdout.write("silent: two healthy clusters, and tenants at their limits\n")
+        hang(prometheus, client)
         fail_and_wait(prometheus, client, bank.status("n1")["cluster_id"])
         fill_a_disk(prometheus, folder / "full", nodes)
         elect(prometheus, shop)

@@ -163,6 +163,7 @@ class Model:
             self.setting(queue, "order"), self.setting(queue, "paused"),
             max_expired_leases=self.setting(queue, "max_expired_leases"),
             claimable=0 if self.setting(queue, "paused") else len(ready),
+            demand=len(held) + (0 if self.setting(queue, "paused") else len(ready)),
             blocked=sum(bool(row.after) for row in delayed),
             retrying=sum(bool(row.err and not row.after) for row in delayed),
         )  # fmt: skip

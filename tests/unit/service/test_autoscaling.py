@@ -1,13 +1,19 @@
 """The number that the manual gives to an autoscaler."""
 
+from math import ceil
+from random import Random
+
 import pytest
 from tests.support.in_process.held_backend import HeldBackend
+from tests.support.in_process.services import ask
 from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq.wire.queues import QueuesRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
+
+POD_SLOTS = 10
 
 
 @pytest.mark.asyncio
@@ -35,3 +41,34 @@ async def test_demand_follows_time_without_any_worker() -> None:
     await service.run([configure("/shop/*", paused=True)])
     assert await total_after(0) == (0, 0)
     await service.stop()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("limit", "job_s", "spread"), [("rate", 60, 0), ("rate", 45, 0.3), ("rate_per_group", 60, 0.3)]
+)
+async def test_demand_lets_kubernetes_reach_a_rate(limit: str, job_s: int, spread: float) -> None:
+    """One start a second needs ``job_s`` slots. The autoscaler has its default period, tolerance and stabilization."""
+    backend, random = HeldBackend(), Random(1)
+    service = Service(backend)
+    await service.start()
+    await ask(service, "configure", pattern="/a", **{limit: "60/m"})
+    await ask(service, "modify", inserts=[{"queue": "/a", "group": "acme"}] * 1_000)
+    ends: dict[str, float] = {}
+    recommended, slots = [POD_SLOTS], [POD_SLOTS]
+    for second in range(900):
+        for id_ in [it for it in ends if ends[it] <= second]:
+            await service.run([modify(deletes=[op.Target(id_, 1)])])
+            del ends[id_]
+        if len(ends) < slots[-1]:
+            _, (claimed,) = await service.run([claim("/a", lease_ms=600_000)])
+            ends[claimed.tasks[0].id] = second + job_s * random.uniform(1 - spread, 1 + spread)
+        backend.clock_ms += 500
+        if second % 15 == 14:
+            demand = (await ask(service, "queues", sort="tasks")).total.demand
+            is_tolerated = 10 * abs(demand - slots[-1]) <= slots[-1]
+            recommended.append(slots[-1] if is_tolerated else POD_SLOTS * ceil(demand / POD_SLOTS))
+            slots.append(max(recommended[-20:]))
+        backend.clock_ms += 500
+    await service.stop()
+    assert job_s <= min(slots[20:]) <= max(slots) <= 2 * job_s

@@ -486,7 +486,8 @@ async def test_problems_ignore_backlog_that_a_limit_holds_back(limit: str) -> No
     await service.run([configure("a")._replace(**limits), modify(inserts=inserts)])
     await service.run([claim("a", lease_ms=LATE_MS * 2)])
     backend.clock_ms += LATE_MS + 2_000
-    assert (await find_problems(service))[1] == []
+    kinds = [problem.kind for problem in (await find_problems(service))[1]]
+    assert kinds == ([] if "rate" in limit else ["workers_stalled"])
     await service.stop()
 
 

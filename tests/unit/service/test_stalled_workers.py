@@ -1,13 +1,17 @@
-"""Tasks that take all slots and do not end are the first problem."""
+"""Tasks that take all slots of their workers or of a limit and do not end, and backlogs behind limits."""
 
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 import pytest_asyncio
-from msgspec import convert
+from msgspec import convert, to_builtins
 from tests.support.in_process.held_backend import START_MS, HeldBackend
+from tests.support.in_process.services import ask
 from tests.support.state_machine.task_table import change, claim, configure, modify
 
+from raftq import App
+from raftq.jobs.scheduling.deploy_sync import record_of
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq_cluster.auth.tokens import Principal, parse_grants
@@ -20,6 +24,7 @@ from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 HOUR_MS = 3_600_000
+STALL = ("workers_stalled", "/pdf")
 
 
 class Node:
@@ -70,16 +75,11 @@ async def test_stall_precedes_retries_and_backlogs(node: Node) -> None:
     problem, _ = (await find_problems(node.service))[1]
     assert (problem.tasks, problem.since) == (3, START_MS)
     assert problem.what == "All worker slots are taken, mostly by /pdf"
-    assert problem.why.endswith("/mail and 1 more cannot start. The oldest runs shop.render.")
+    assert problem.why.endswith(
+        "/mail and 1 more cannot start. Running longest: p1, p2. The oldest runs shop.render."
+    )
     assert problem.do.endswith("raftq get p1")
     assert await node.problems_after(LATE_MS, "/mail") == [stall, ("queue_backlog", "/mail")]
-
-
-async def test_stall_needs_work_that_a_free_worker_could_claim(node: Node) -> None:
-    await node.service.run([configure("/pdf", max_running_per_group=1)])
-    await node.hang("/pdf", "p1", group="acme")
-    await node.put("/pdf", "p2", group="acme")
-    assert await node.problems_after(2 * STALLED_MS) == []
 
 
 @pytest.mark.parametrize(("queue", "worker"), [("/mail", "another"), ("/sms", "w")])
@@ -99,3 +99,148 @@ async def test_stall_is_hidden_from_a_client_that_may_not_read_its_cause(node: N
     reader = AuthorizedService(node.service, Principal("eve", parse_grants(["read:/mail"])))
     (problem,) = (await find_problems(reader))[1]
     assert (problem.queue, "/pdf" in repr(problem)) == ("/mail", False)
+
+
+@pytest.mark.parametrize(
+    ("settings", "groups", "limit"),
+    [
+        ({"max_running": 2}, ["", ""], "max_running is 2"),
+        ({"order": "strict"}, [""], "order is strict"),
+        ({"max_running_per_group": 1}, ["a", "b", "c", "d"], "max_running_per_group is 1"),
+        ({}, ["planned"], "plan for that group has max_running 1"),
+    ],
+)
+async def test_stall_names_the_limit_and_its_holders(
+    node: Node, settings: Any, groups: list[str], limit: str
+) -> None:
+    await ask(node.service, "configure", pattern="/pdf", **settings)
+    await ask(node.service, "configure_group", queue="/pdf", group="planned", max_running=1)
+    for number, group in enumerate(groups):
+        await node.hang("/pdf", f"p{number}", group=group)
+    for number, group in enumerate(groups):
+        await node.put("/pdf", f"waits{number}", group=group)
+    assert await node.problems_after(STALLED_MS - 1) == []
+    assert await node.problems_after(1, "/pdf") == [STALL]
+    assert await node.problems_after(0, "/mail") == []
+    (problem,) = (await find_problems(node.service))[1]
+    assert (problem.severity, problem.tasks, problem.since) == ("warning", len(groups), START_MS)
+    assert (limit in problem.why, "p0" in problem.why, "p3" in problem.why) == (True, True, False)
+    await ask(node.service, "configure", pattern="/pdf", paused=True, **settings)
+    assert await node.problems_after(0) == []
+
+
+async def test_stall_of_a_group_needs_waiting_tasks_and_no_pause(node: Node) -> None:
+    await node.service.run([configure("/pdf", max_running_per_group=1)])
+    await node.hang("/pdf", "p1", group="alone")
+    await node.hang("/pdf", "p2", group="paused")
+    await node.put("/pdf", "p3", group="paused")
+    await ask(node.service, "pause_group", queue="/pdf", group="paused")
+    assert await node.problems_after(STALLED_MS) == []
+
+
+async def test_stall_counts_a_batch_as_one_slot(node: Node) -> None:
+    await ask(node.service, "configure", pattern="/pdf", max_running=2, batch_size=2)
+    await node.put("/pdf", *"abcdef")
+    batch = claim("/pdf", lease_ms=HOUR_MS)._replace(batch_queues=("/pdf",))
+    await node.service.run([batch])
+    node.backend.clock_ms += STALLED_MS
+    await node.service.run([batch])
+    assert await node.problems_after(0) == []
+    assert await node.problems_after(STALLED_MS) == [STALL]
+
+
+@pytest.mark.parametrize("max_running", [1, None])
+@pytest.mark.parametrize("sign", ["timeout", "progress", "emit"])
+async def test_stall_spares_a_long_job(node: Node, max_running: int | None, sign: str) -> None:
+    function = App("/shop").job(name="pdf", timeout="5m" if sign == "timeout" else None)(lambda: 1)
+    record = {"namespace": "/raftq-functions", "key": "pdf", "value": record_of(function)}
+    await ask(node.service, "modify", doc_inserts=[to_builtins(record)])
+    await node.service.run([configure("/pdf", max_running=max_running)])
+    await node.hang("/pdf", "p1")
+    await node.put("/pdf", "p2")
+    node.backend.clock_ms += 1_000
+    if sign == "progress":
+        part = {"id": "p1", "version": 1, "lease_ms": HOUR_MS, "job_header": {"progress": 1}}
+        await ask(node.service, "modify", claimant="w", changes=[part])
+    elif sign == "emit":
+        part = {"id": "p1", "claims": 1, "offset": 0, "chunks": [1]}
+        await ask(node.service, "modify", claimant="w", emits=[part])
+    assert await node.problems_after(4 * STALLED_MS) == []
+    assert STALL in await node.problems_after(2 * STALLED_MS)
+
+
+async def test_stall_counts_from_a_restore_if_the_claim_precedes_it(node: Node) -> None:
+    await node.service.run([configure("/pdf", max_running=1)])
+    await node.hang("/pdf", "p1")
+    await node.put("/pdf", "p2")
+    node.service.events()._feed.restart(node.service.status().index, START_MS)
+    assert await node.problems_after(STALLED_MS - 1) == []
+    assert await node.problems_after(1) == [STALL]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "overlap", "is_stalled"),
+    [("10s", False, True), ("10s", True, False), ("1d", False, False)],
+)
+async def test_stall_of_a_schedule_needs_a_skipped_run(
+    node: Node, schedule: str, overlap: bool, is_stalled: bool
+) -> None:
+    name = {"queue": "/pdf", "key": "acme"}
+    await ask(node.service, "set_schedule", schedule=schedule, overlap=overlap, **name)
+    run = await ask(node.service, "trigger_schedule", **name)
+    await node.service.run([claim("/pdf", lease_ms=HOUR_MS)])
+    assert (STALL in await node.problems_after(STALLED_MS)) == is_stalled
+    problems = (await find_problems(node.service, ["/pdf"]))[1]
+    assert any(run.id in it.why and "overlap" in it.why for it in problems) == is_stalled
+    assert await node.problems_after(0, "/mail") == []
+    reader = AuthorizedService(node.service, Principal("eve", parse_grants(["read:/mail"])))
+    assert (await find_problems(reader))[1] == []
+    await ask(node.service, "pause_schedule", **name)
+    assert await node.problems_after(0) == []
+
+
+async def work(node: Node, minutes: int, arrivals: int, group: str = "") -> list[str]:
+    """Every ten seconds, add tasks, finish one and claim the next. Return the reasons of the problems."""
+    for _ in range(6 * minutes):
+        node.backend.clock_ms += 10_000
+        if arrivals:
+            await node.put("/pdf", *[node.service.new_id() for _ in range(arrivals)], group=group)
+        for task in (await ask(node.service, "tasks", queue="/pdf", claimant="w")).tasks:
+            await node.service.run(
+                [modify(claimant="w", deletes=[op.Target(task.id, task.version)])]
+            )
+        await node.service.run([claim("/pdf", claimant="w", lease_ms=HOUR_MS)])
+    return [it.why for it in (await find_problems(node.service))[1]]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "group"),
+    [("rate", "6/m", ""), ("rate", "6/m", "acme"), ("max_running", 1, ""), ("order", "strict", "")],
+)
+async def test_backlog_at_a_limit_is_reported_while_it_grows(
+    node: Node, name: str, value: object, group: str
+) -> None:
+    await ask(node.service, "configure", pattern="/pdf", **{name: value})
+    (why,) = await work(node, 7, 5, group)
+    assert f"{name} is {value}" in why
+    assert await work(node, 1, 0) == []
+
+
+@pytest.mark.parametrize("limit", [{"rate_per_group": "6/m"}, {"max_running_per_group": 1}])
+async def test_backlog_of_a_tenant_that_makes_progress_is_no_problem(
+    node: Node, limit: Any
+) -> None:
+    await ask(node.service, "configure", pattern="/pdf", max_running=9, rate="1/s", **limit)
+    assert await work(node, 7, 5, "acme") == []
+
+
+async def test_backlog_is_reported_if_every_run_snoozes_the_queue(node: Node) -> None:
+    await node.put("/pdf", *"abcdefghijklmnopqrstuvwxyz")
+    for _ in range(21):
+        node.backend.clock_ms += 20_000
+        _, (claimed,) = await node.service.run([claim("/pdf", claimant="w")])
+        (task,) = claimed.tasks
+        part = {"id": task.id, "version": task.version, "delay_ms": 20_000, "snooze": "queue"}
+        await ask(node.service, "modify", claimant="w", changes=[part])
+    (problem,) = (await find_problems(node.service))[1]
+    assert (problem.kind, problem.tasks, "snoozed" in problem.why) == ("queue_backlog", 25, True)

@@ -176,6 +176,7 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     history_ms: int | None = None
     """The retention of the job history: None for the default, 0 for off. The queue's setting overrides it."""
     pool: str = DEFAULT_POOL
+    timeout_ms: int = 0
     external: bool = False
     """Whether a stub has written the record."""
     versions: CodeVersions | None = None
@@ -195,6 +196,7 @@ def record_of(function: JobDefinition) -> FunctionRecord:
         expires_ms=config.expires_ms,
         history_ms=config.history_ms,
         pool=config.pool,
+        timeout_ms=round(1_000 * (config.timeout_s or 0)),
         external=config.is_external,
     )
 

@@ -30,7 +30,7 @@ QUEUES_PER_S: Final = 20_000  # with more queues the interval grows, which limit
 ROWS_PER_STATEMENT: Final = 2_000
 _COLUMNS: Final = (
     "name", "tasks", "ready", "claimed", "delayed", "blocked", "retrying", "suspended", "paused", "oldest_ready_at",
-    "claimable",
+    "claimable", "demand",
 )  # fmt: skip
 _VERSION: Final = """
 SELECT version, abs(extract(epoch FROM now() - updated_at)) < $1 FROM {schema}.queue_stats_version
@@ -101,8 +101,9 @@ class Maintenance:
         if (index, version) != self._compared:
             queues = (await self._read(Queues((), (), sys.maxsize))).value
             await self._write(connection, queues)
-            # A queue's next token or batch becomes claimable without a log entry.
-            is_timed = any(it.claimable < it.ready and (it.rate or it.batch_size) for it in queues)
+            # A queue's next token or batch becomes claimable without a log entry, and a group's unused tokens add up.
+            limited = [it for it in queues if it.claimable < it.ready]
+            is_timed = any(it.rate or it.batch_size or it.claimable for it in limited)
             self._compared = (index, None if is_timed else self._version)
         return False
 

@@ -5,6 +5,9 @@ of their own. Otherwise the groups that are next in turn stand for the others. E
 
 A task waits for a worker from its arrival, or from when it was last held back. Otherwise a tenant at its limit would
 show the age of its whole backlog each time that one of its tasks ends, until the next claim.
+
+A bucket holds about a second of starts, which an autoscaler's tolerance would hide. So for the demand, a rate whose
+tokens go unused allows half as many starts as tasks are running. That overshoots the needed slots by at most a half.
 """
 
 from typing import Final, TypeAlias
@@ -19,42 +22,60 @@ MAX_GROUPS: Final = 64  # that are examined in one queue
 _Work: TypeAlias = tuple[int, int]  # a number of tasks, and since when the first of them waits
 
 
-def claimable_work(state: State, queue: Queue, now_ms: int) -> tuple[int, int | None]:
-    """Return the number of claimable tasks, and since when one has waited, to about a second; None if there are none."""
+def demand_of(state: State, queue: Queue, now_ms: int, claimable: int) -> int:
+    """Return how many tasks workers should have slots for."""
+    if claimable and (queue.rate or queue.effective.rate_per_group or queue.plans):
+        claimable, _ = claimable_work(state, queue, now_ms, queue.held // queue.batch_size // 2)
+    return queue.held + claimable
+
+
+def claimable_work(
+    state: State, queue: Queue, now_ms: int, headroom: int = 0
+) -> tuple[int, int | None]:
+    """Return the number of claimable tasks, and since when one has waited, to about a second; None if there are none.
+
+    An underused rate allows at least ``headroom`` starts.
+    """
     if queue.paused or queue.is_snoozed or queue.role == "schedules" or not queue.eligible_count():
         return 0, None
     # Without workers, no log entry marks the time of a queue's next token or batch.
     now_ms = max(now_ms, state.now_ms)
-    count, since = _new_work(state, queue, now_ms)
+    count, since = _new_work(state, queue, now_ms, headroom)
     if queue.groups is not None and queue.woken():
         count += queue.woken()
         since = min([since, *[it.waiting_since(0) for it in queue.groups.next_twins(MAX_GROUPS)]])
     return count, (min(since, now_ms) if count else None)
 
 
-def _new_work(state: State, queue: Queue, now_ms: int) -> _Work:
+def _new_work(state: State, queue: Queue, now_ms: int, headroom: int) -> _Work:
     """Return the claimable tasks that are not started workflows."""
     starts, count = queue.allowed_starts(now_ms), queue.eligible_count() - queue.woken()
-    wait_ms = (queue.effective.batch_wait_ms or 0) if queue.batch_size > 1 else 0
+    if queue.rate is not None and queue.rate.is_underused(queue.empty_at_us, now_ms):
+        starts = max(starts, min(headroom, queue.free_slots()))
+    wait_ms = _batch_wait_ms(queue)
     if not starts or not count or (wait_ms and (queue.batch_due_ms() or 0) > now_ms):
         return 0, now_ms
     if queue.groups is None:
         since = (queue.oldest_ready_at() or 0) + wait_ms
     else:
-        count, since = _work_of_groups(state, queue, queue.groups, wait_ms, now_ms)
+        count, since = _work_of_groups(state, queue, queue.groups, now_ms, headroom)
     if queue.rate is not None and queue.rate.is_bottleneck(queue.empty_at_us, now_ms):
         since = max(since, queue.rate.next_ms(queue.empty_at_us))
     return min(count, starts * queue.batch_size), max(since, queue.held_back_at)
 
 
+def _batch_wait_ms(queue: Queue) -> int:
+    return (queue.effective.batch_wait_ms or 0) if queue.batch_size > 1 else 0
+
+
 def _work_of_groups(
-    state: State, queue: Queue, groups: GroupedReady[Task], wait_ms: int, now_ms: int
+    state: State, queue: Queue, groups: GroupedReady[Task], now_ms: int, headroom: int
 ) -> _Work:
     """Like ``_new_work``, but without the limits of the whole queue."""
     sample, group_count = groups.next_open_groups(MAX_GROUPS)
-    count, since = 0, now_ms
+    count, since, wait_ms = 0, now_ms, _batch_wait_ms(queue)
     for group in sample:
-        if own := _claimable_in(state, queue, group, wait_ms, now_ms):
+        if own := _claimable_in(state, queue, group, now_ms, min(headroom, group.held // 2)):
             count, since = count + own, min(since, group.waiting_since(wait_ms))
     if len(sample) == group_count:
         return count, since
@@ -67,13 +88,16 @@ def _work_of_groups(
     return eligible, since
 
 
-def _claimable_in(state: State, queue: Queue, group: Group[Task], wait_ms: int, now_ms: int) -> int:
+def _claimable_in(
+    state: State, queue: Queue, group: Group[Task], now_ms: int, headroom: int
+) -> int:
     """Return how many tasks can be claimed from a group that is neither throttled nor at its limit."""
     ready, size = len(group.ready), queue.batch_size_of(group.name)
-    if queue.batch_per_group and due_ms(group.ready, ready, size, wait_ms) > now_ms:
+    if queue.batch_per_group and due_ms(group.ready, ready, size, _batch_wait_ms(queue)) > now_ms:
         return 0
     starts = min(ready, queue.group_free_slots(group.name))
     if (rate := queue.group_rate(group.name)) is not None:
         empty_at_us = state.rate_limits.empty_at_us(group_key(queue.name, group.name))
-        starts = min(starts, max(1, rate.tokens(empty_at_us, now_ms)))
+        at_least = headroom if rate.is_underused(empty_at_us, now_ms) else 0
+        starts = min(starts, max(1, at_least, rate.tokens(empty_at_us, now_ms)))
     return min(ready, starts * size)

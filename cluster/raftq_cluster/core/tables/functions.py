@@ -47,6 +47,7 @@ class Function(NamedTuple):
     history_ms: int  # 0 if the history is off; the queue's setting overrides it
     pool: str = ""  # the workers that run it, unless they are those of the default pool; only queries read it
     source: int = FROM_CODE  # or ``FROM_STUB``
+    timeout_ms: int = 0  # of an attempt, or 0; only queries read it
 
 
 def with_defaults(
@@ -95,6 +96,7 @@ def function_of(value: bytes) -> Function:
         _duration_ms(fields.get("history_ms"), _DEFAULT_HISTORY_MS, _MAX_HISTORY_MS),
         pool if isinstance(pool, str) and re.fullmatch(POOL_PATTERN, pool) else "",
         FROM_STUB if fields.get("external") is True else FROM_CODE,
+        _duration_ms(fields.get("timeout_ms"), 0, _MAX_DURATION_MS),
     )
 
 

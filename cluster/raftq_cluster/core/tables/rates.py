@@ -29,6 +29,10 @@ class Rate(NamedTuple):
         """Return whether claims keep up with the tokens: at most half a bucket of them, rounded up, is unused."""
         return (now_ms * 1_000 - empty_at_us) // self.spacing_us <= (self.capacity + 1) // 2
 
+    def is_underused(self, empty_at_us: int, now_ms: int) -> bool:
+        """Return whether over half a bucket is unused, and over 1.1 tokens, so that a claim's latency does not count."""
+        return 10 * (now_ms * 1_000 - empty_at_us) > max(5 * self.capacity, 11) * self.spacing_us
+
     def consume(self, empty_at_us: int, now_ms: int) -> int:
         """Return the new ``empty_at_us`` after one more token is used."""
         # The ``max`` discards the tokens that were generated while the bucket was full.

@@ -13,6 +13,7 @@ from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.core.outcomes import SpaceUse
 from raftq_cluster.core.queries import LargestUses
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.local_reads import read
 
 WARNING_PERCENT: Final = 80
 MAX_NAMED: Final = 3  # queues and namespaces in one problem
@@ -36,13 +37,6 @@ class _Limit(NamedTuple):
 
 async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) -> list[Problem]:
     """Report what is nearly full. Only the queues and namespaces that the client may read are named."""
-
-    async def largest(*, with_disk: bool) -> list[SpaceUse]:
-        uses: list[SpaceUse] = (
-            await service.read(LargestUses(with_disk, MAX_NAMED), stale=True)
-        ).value
-        return uses
-
     problems = list(_key_problems(status))
     capacity = status.capacity
     max_memory, node = capacity.max_memory
@@ -51,10 +45,10 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
         _Limit("database", "--max-database-bytes", capacity.database_bytes, capacity.max_database_bytes, status.node),
     ):  # fmt: skip
         if limit.percent >= WARNING_PERCENT:
-            uses = await largest(with_disk=limit.resource == "database")
+            uses = await read(service, LargestUses(limit.resource == "database", MAX_NAMED))
             problems.append(_limit_problem(status, limit, uses))
     if status.capacity.lacks == "disk" or _filling_disks(status):
-        problems += disk_problems(status, await largest(with_disk=True), now_ms)
+        problems += disk_problems(status, await read(service, LargestUses(True, MAX_NAMED)), now_ms)
     return problems
 
 

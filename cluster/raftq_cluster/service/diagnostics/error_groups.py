@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from raftq.wire.command_line import quoted
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
-from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.local_reads import tasks_by_id
 
 MAX_ERRORS: Final = 200  # that are grouped, the most frequent first
 MAX_LINE_CHARS: Final = 1_000  # of an error in a problem
@@ -60,9 +60,8 @@ def long_line(text: str) -> str:
 async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list[ErrorGroup]:
     """Return the groups of the first ``MAX_ERRORS`` errors, the one that has occurred last first."""
     by_id = {failure.examples[0]: failure for failure in failures[:MAX_ERRORS]}
-    query = Tasks("", "", tuple(by_id), len(by_id), omit_values=True)
     groups: dict[Hashable, ErrorGroup] = {}
-    for task in (await service.read(query, stale=True)).value if by_id else ():
+    for task in await tasks_by_id(service, by_id):
         failure, frame = by_id[task.id], _raising_frame(task.err)
         key: Hashable = task.id
         if frame[0]:

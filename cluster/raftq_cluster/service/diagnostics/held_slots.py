@@ -10,12 +10,13 @@ from typing import Final, NamedTuple
 
 from raftq.wire.command_line import quoted
 from raftq.wire.diagnosis import Problem
-from raftq_cluster.core.field_types import OptionalFields, is_started
-from raftq_cluster.core.outcomes import QueueStats, TaskRow
+from raftq_cluster.core.field_types import OptionalFields, batch_of, is_started
+from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import Groups, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.local_reads import read, tasks_by_id
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
 from raftq_cluster.service.diagnostics.waiting_reasons import group_text, settings_command
 from raftq_cluster.service.diagnostics.workflow_problems import MAX_QUEUES, STUCK_MS
@@ -26,11 +27,19 @@ MAX_GENERATIONS: Final = 8
 _BATCH: Final = 200  # statuses decoded at a time
 
 
-class _Limit(NamedTuple):
-    """The concurrency limit of a queue, or of one of its groups."""
+class Limit(NamedTuple):
+    """The concurrency limit of a queue, or of one of its groups. ``option`` raises it, and ``ready`` tasks wait for it."""
 
     queue: str
     group: str | None
+    slots: int
+    text: str
+    option: str
+    ready: int
+
+    @property
+    def owner(self) -> str:
+        return "the queue" if self.group is None else group_text(self.group)
 
 
 async def held_slot_problems(
@@ -38,56 +47,60 @@ async def held_slot_problems(
 ) -> list[Problem]:
     """Return the problems of these queues, which the client may read; if ``only`` names some, of those."""
     node = service.with_permissions(READ, EVERYWHERE)
-    exhausted: dict[_Limit, QueueStats] = {}
+    exhausted: dict[tuple[str, str | None], Limit] = {}
     ready: dict[str, TaskRow] = {}
-    planned: dict[_Limit, int] = {}
-    for queue in queues[:MAX_QUEUES]:
+    with_suspended = [it for it in queues if (it.running or 0) > it.claimed + (it.woken or 0)]
+    for queue in list(filter(has_concurrency_limit, with_suspended))[:MAX_QUEUES]:
         query = Tasks(queue.name, "", (), MAX_EXAMINED, omit_values=True, state="suspended")
-        rows = (await node.read(query, stale=True)).value
+        rows = await read(node, query)
         children = await _awaited_children(node, rows)
-        parents = [row for row in rows if row.id in children]
-        planned |= await _planned_slots(node, queue, parents)
-        holders = _exhausted_limits(queue, parents, planned)
-        exhausted |= dict.fromkeys(holders, queue)
-        children = {id_: children[id_] for ids in holders.values() for id_ in ids}
+        holders = await exhausted_limits(node, queue, [row for row in rows if row.id in children])
+        exhausted |= {(limit.queue, limit.group): limit for limit in holders}
+        children = {row.id: children[row.id] for its in holders.values() for row in its}
         ready |= await _ready_descendants(node, children, now_ms)
-    blocked = defaultdict[_Limit, list[TaskRow]](list)
+    blocked = defaultdict[Limit, list[TaskRow]](list)
     for child in ready.values():
-        for limit in (_Limit(child.queue, None), _Limit(child.queue, child.group)):
-            if limit in exhausted and (not only or limit.queue in only):
-                blocked[limit].append(child)
-    return [
-        _problem(exhausted[it], it.group, planned.get(it), blocked[it])
-        for it in list(blocked)[:MAX_PROBLEMS_PER_KIND]
-    ]
+        for group in (None, child.group):
+            if (child.queue, group) in exhausted and (not only or child.queue in only):
+                blocked[exhausted[child.queue, group]].append(child)
+    return [_problem(it, blocked[it]) for it in list(blocked)[:MAX_PROBLEMS_PER_KIND]]
 
 
-async def _planned_slots(
-    node: ServiceApi, queue: QueueStats, holders: Sequence[TaskRow]
-) -> dict[_Limit, int]:
-    """Return the concurrency limits that plans give to the groups of these workflows."""
-    slots = {}
-    if queue.plans and queue.order != "strict":
-        for group in {row.group for row in holders}:
-            (stats,) = (await node.read(Groups(queue.name, group=group), stale=True)).value
-            if stats.plan and stats.plan.max_running:
-                slots[_Limit(queue.name, group)] = stats.plan.max_running
-    return slots
+def has_concurrency_limit(queue: QueueStats) -> bool:
+    """Return whether a queue or some of its groups may have a concurrency limit."""
+    return bool(queue.max_running or queue.max_running_per_group or queue.plans)
 
 
-def _exhausted_limits(
-    queue: QueueStats, holders: Sequence[TaskRow], planned: dict[_Limit, int]
-) -> dict[_Limit, list[str]]:
-    """Return the limits of which these workflows hold all slots, each with the ids of its holders."""
-    if queue.max_running and len(holders) >= queue.max_running:
-        return {_Limit(queue.name, None): [row.id for row in holders]}
-    by_group = defaultdict[_Limit, list[str]](list)
+async def exhausted_limits(
+    service: ServiceApi, queue: QueueStats, holders: list[TaskRow]
+) -> dict[Limit, list[TaskRow]]:
+    """Return the limits of which these tasks hold all slots, each with its holders."""
+    if (slots := queue.max_running) and _slots_of(holders) >= slots:
+        text = f"max_running is {slots}"
+        return {Limit(queue.name, None, slots, text, "--max-running NUMBER", queue.ready): holders}
+    by_group, limits = defaultdict[str, list[TaskRow]](list), {}
     for row in holders:
-        by_group[_Limit(queue.name, row.group)].append(row.id)
-    slots = 1 if queue.order == "strict" else queue.max_running_per_group or 0
-    return {
-        limit: ids for limit, ids in by_group.items() if 0 < planned.get(limit, slots) <= len(ids)
-    }
+        by_group[row.group].append(row)
+    for group, rows in by_group.items():
+        if queue.plans or 0 < (queue.max_running_per_group or 0) <= len(rows):
+            (stats,) = await read(service, Groups(queue.name, group=group))
+            limits[_group_limit(queue, stats)] = rows
+    return {limit: rows for limit, rows in limits.items() if 0 < limit.slots <= _slots_of(rows)}
+
+
+def _slots_of(holders: Sequence[TaskRow]) -> int:
+    return len({batch_of(row.optional) or row.id for row in holders})
+
+
+def _group_limit(queue: QueueStats, group: GroupStats) -> Limit:
+    slots = queue.max_running_per_group or 0
+    text, option = f"max_running_per_group is {slots}", "--max-running-per-group NUMBER"
+    if queue.order == "strict":
+        text, option = "order is strict", "--order fifo"
+    elif group.plan and group.plan.max_running:
+        slots, option = group.plan.max_running, f"--group {quoted(group.name)} --max-running NUMBER"
+        text = f"plan for that group has max_running {slots}"
+    return Limit(queue.name, group.name, slots, text, option, 0 if group.pause else group.ready)
 
 
 async def _awaited_children(node: ServiceApi, rows: Sequence[TaskRow]) -> dict[str, list[str]]:
@@ -100,7 +113,7 @@ async def _awaited_children(node: ServiceApi, rows: Sequence[TaskRow]) -> dict[s
         for start in range(0, len(ids), _BATCH):
             await node.wait_for_slot()
             query = Statuses(queue, tuple(ids[start : start + _BATCH]))
-            for found in (await node.read(query, stale=True)).value:
+            for found in await read(node, query):
                 if (waits := waits_of(found)) and waits.children:
                     children[found.id] = waits.children
     return children
@@ -112,13 +125,8 @@ async def _ready_descendants(
     """Return those of these children and their descendants that have been ready to start for ``STUCK_MS``, by id."""
     ready = {}
     for _ in range(MAX_GENERATIONS):
-        ids = tuple([id_ for its in children.values() for id_ in its][:MAX_EXAMINED])
-        if not ids:
-            break
-        suspended = []
-        for row in (
-            await node.read(Tasks("", "", ids, len(ids), omit_values=True), stale=True)
-        ).value:
+        ids, suspended = [id_ for its in children.values() for id_ in its], []
+        for row in await tasks_by_id(node, ids[:MAX_EXAMINED]):
             if OptionalFields(*row.optional).parent not in children:
                 continue  # any client can write a status
             state = state_of(row, now_ms)
@@ -132,26 +140,13 @@ async def _ready_descendants(
     return ready
 
 
-def _problem(
-    queue: QueueStats, group: str | None, planned: int | None, children: Sequence[TaskRow]
-) -> Problem:
-    if group is None:
-        limit, option = f"max_running is {queue.max_running}", "--max-running NUMBER"
-    elif queue.order == "strict":
-        limit, option = "order is strict", "--order fifo"
-    elif planned:
-        limit = f"plan for that group has max_running {planned}"
-        option = f"--group {quoted(group)} --max-running NUMBER"
-    else:
-        limit = f"max_running_per_group is {queue.max_running_per_group}"
-        option = "--max-running-per-group NUMBER"
-    owner = "the queue" if group is None else group_text(group)
+def _problem(limit: Limit, children: Sequence[TaskRow]) -> Problem:
     return Problem(
         kind="workflows_blocked",
-        what=f"Children in {queue.name} cannot start",
-        why=f"Its {limit}, and workflows that wait for children hold all slots of {owner}.",
-        do=f"raise the limit: {settings_command('set', queue.name, option)}; or cancel a workflow: raftq cancel ID",
+        what=f"Children in {limit.queue} cannot start",
+        why=f"Its {limit.text}, and workflows that wait for children hold all slots of {limit.owner}.",
+        do=f"raise the limit: {settings_command('set', limit.queue, limit.option)}; or cancel a workflow: raftq cancel ID",
         since=min(child.at for child in children),
         tasks=len(children),
-        queue=queue.name,
+        queue=limit.queue,
     )

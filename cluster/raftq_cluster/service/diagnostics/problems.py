@@ -13,6 +13,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, get_args
 
+from msgspec.structs import replace
+
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.names import SCHEDULES_SUFFIX, role_of
@@ -21,10 +23,11 @@ from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Failures, StuckQueues, Time
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics import stalled_workers
 from raftq_cluster.service.diagnostics.capacity_problems import capacity_problems
 from raftq_cluster.service.diagnostics.held_slots import held_slot_problems
+from raftq_cluster.service.diagnostics.local_reads import read
 from raftq_cluster.service.diagnostics.node_problems import commit_problems, node_problems
-from raftq_cluster.service.diagnostics.stalled_workers import stall_problems
 from raftq_cluster.service.diagnostics.task_problems import (
     MAX_FAILURES,
     MAX_PROBLEMS_PER_KIND,
@@ -32,7 +35,9 @@ from raftq_cluster.service.diagnostics.task_problems import (
 )
 from raftq_cluster.service.diagnostics.waiting_reasons import (
     UNSERVED_MS,
+    and_more,
     lacks_pool,
+    limit_reason,
     of_pool,
     pool_advice,
     restart_advice,
@@ -42,7 +47,7 @@ from raftq_cluster.service.diagnostics.waiting_reasons import (
     worker_reason,
 )
 from raftq_cluster.service.diagnostics.workflow_problems import workflow_problems
-from raftq_cluster.service.events.trends import Throughput
+from raftq_cluster.service.events.trends import RECENT_STEPS, keeps_growing
 from raftq_cluster.service.refusals import Refusal
 
 LATE_MS: Final = 300_000  # a queue is late if a task has been claimable for longer
@@ -64,11 +69,13 @@ async def find_problems(
     """
     status = service.cluster()
     try:
-        now_ms = (await service.read(Time(), stale=True)).value
+        now_ms = await read(service, Time())
     except Refusal as refusal:
         if refusal.code != "unavailable":
             raise
-        return status.index, [_unreadable_problem(refusal)]
+        what, why, do = "The node cannot read its tasks", refusal.detail, "raftq check"
+        problem = Problem(kind="no_leader", severity="critical", what=what, why=why, do=do)
+        return status.index, [problem]
     # This writes to the log, which also advances the log time. So the read below sees tasks that became due.
     write_problems = await commit_problems(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
@@ -78,31 +85,25 @@ async def find_problems(
     claimable = [queue for queue in queues if queue.claimable]
     unserved = await unserved_queues(service, claimable, workers, now_ms)
     without_pool = [queue for queue in claimable if lacks_pool(queue, workers)]
-    maybe_late = [it for it in claimable if it not in unserved and it not in without_pool]
-    limited = list(filter(_waits_for_workflows, answer.value))
+    active = [it for it in queues if not it.paused and role_of(it.name) != "schedules"]
+    maybe_late = [it for it in active if it not in unserved and it not in without_pool]
     stuck, explained = await workflow_problems(service, now_ms, only)
     problems = [
         *node_problems(status, now_ms),
         *(write_problems if status.leader else ()),  # ``node_problems`` reports a missing leader
         *await capacity_problems(service, status, now_ms),
-        *_unserved_queue_problems(unserved),
-        *_pool_problems(without_pool),
+        *_no_worker_problems(unserved, without_pool),
         *await _schedule_problems(service, queues, only, is_full=bool(status.capacity.lacks)),
         *await task_problems(service, status, now_ms, only, explained),
-        *await stall_problems(service, claimable, now_ms),
+        *await stalled_workers.worker_stalls(service, claimable, now_ms),
+        *await stalled_workers.limit_stalls(service, active, now_ms),
+        *await stalled_workers.schedule_stalls(service, now_ms, only),
         *stuck,
-        *await held_slot_problems(service, limited, now_ms, only),
+        *await held_slot_problems(service, answer.value, now_ms, only),
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
     ]
     return answer.index, sorted(problems, key=urgency)
-
-
-def _unreadable_problem(refusal: Refusal) -> Problem:
-    what = "The node cannot read its tasks"
-    return Problem(
-        kind="no_leader", severity="critical", what=what, why=refusal.detail, do="raftq check"
-    )
 
 
 def urgency(problem: Problem) -> tuple[int, int]:
@@ -111,52 +112,38 @@ def urgency(problem: Problem) -> tuple[int, int]:
     return severities.index(problem.severity), kinds.index(problem.kind)
 
 
-def _waits_for_workflows(queue: QueueStats) -> bool:
-    """Return whether workflows that are waiting count toward a queue's limit."""
-    has_limit = bool(queue.max_running or queue.max_running_per_group or queue.plans)
-    return has_limit and (queue.running or 0) > queue.claimed + (queue.woken or 0)
-
-
-def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Iterator[Problem]:
-    """Report the queues that have lost all their workers, grouped by their last worker."""
+def _no_worker_problems(
+    unserved: Mapping[QueueStats, WorkerStatus], without_pool: Sequence[QueueStats]
+) -> Iterator[Problem]:
+    """Report the queues that have lost all their workers, by their last one, and those whose pool has never had one."""
     left_by = defaultdict[WorkerStatus, list[QueueStats]](list)
     for queue, worker in unserved.items():
         left_by[worker].append(queue)
     for worker, queues in sorted(left_by.items(), key=lambda item: -seen_at(item[0])):
-        largest = max(queues, key=lambda queue: queue.ready)
-        others = f" and {len(queues) - 1} more" if len(queues) > 1 else ""
-        yield Problem(
-            kind="no_worker",
-            severity="critical",
-            what=f"No worker{of_pool(largest)} is polling {largest.name}{others}",
-            why=f"The last worker has exited: {place_of(worker.name)}.",
-            do=restart_advice(worker.name),
-            since=seen_at(worker),
-            tasks=sum(queue.ready for queue in queues),
-            queue=largest.name,
-        )
+        why = f"The last worker has exited: {place_of(worker.name)}."
+        yield _no_worker(queues, why, restart_advice(worker.name), seen_at(worker))
+    for queue in without_pool[:MAX_PROBLEMS_PER_KIND]:
+        why = "Workers of other pools do not run its jobs."
+        yield _no_worker([queue], why, pool_advice(queue), queue.oldest_ready_at or 0)
 
 
-def _pool_problems(queues: Sequence[QueueStats]) -> Iterator[Problem]:
-    """Report the queues whose pool has never had a worker."""
-    for queue in queues[:MAX_PROBLEMS_PER_KIND]:
-        yield Problem(
-            kind="no_worker",
-            severity="critical",
-            what=f"No worker{of_pool(queue)} is polling {queue.name}",
-            why="Workers of other pools do not run its jobs.",
-            do=pool_advice(queue),
-            since=queue.oldest_ready_at or 0,
-            tasks=queue.ready,
-            queue=queue.name,
-        )
+def _no_worker(queues: Sequence[QueueStats], why: str, do: str, since: int) -> Problem:
+    largest = max(queues, key=lambda queue: queue.ready)
+    what = f"No worker{of_pool(largest)} is polling {largest.name}{and_more(queues)}"
+    problem = _queue_problem("no_worker", largest, what, why, do)
+    return replace(problem, severity="critical", since=since, tasks=sum(it.ready for it in queues))
+
+
+def _queue_problem(kind: ProblemKind, queue: QueueStats, what: str, why: str, do: str) -> Problem:
+    name, ready, since = queue.name, queue.ready, queue.oldest_ready_at or 0
+    return Problem(kind=kind, what=what, why=why, do=do, since=since, tasks=ready, queue=name)
 
 
 async def _schedule_problems(
     service: ServiceApi, stuck: Sequence[QueueStats], only: Collection[str], *, is_full: bool
 ) -> list[Problem]:
     """Report the schedules whose runs were refused, and those that the scheduler has not reached."""
-    failures = (await service.read(Failures((), MAX_FAILURES, retried=True), stale=True)).value
+    failures = await read(service, Failures((), MAX_FAILURES, retried=True))
     overdue = [(it.queue, it.example, it.tasks, 0) for it in failures]
     why = "the store is full" if is_full else "more are due than the nodes can enqueue"
     overdue += [(it.name, why, it.ready, it.oldest_ready_at or 0) for it in stuck if not it.paused]
@@ -178,14 +165,12 @@ async def _schedule_problems(
 async def _late_queue_problems(
     service: ServiceApi, queues: Sequence[QueueStats], now_ms: int
 ) -> list[Problem]:
-    """Report the queues whose claimable tasks wait too long, or soon will because more are inserted than claimed."""
-    growing = service.events().statistics().growing()
-    late: list[
-        tuple[int, QueueStats, Throughput | None]
-    ] = []  # with a throughput if the queue falls behind
-    for queue in queues:
-        since = queue.claimable_since or 0
-        throughput = growing.get(queue.name)
+    """Report the queues whose tasks wait too long for workers or soon will, and those that fall behind at a limit."""
+    statistics, problems = service.events().statistics(), list[Problem]()
+    growing = statistics.growing()
+    for queue in sorted(queues, key=lambda queue: queue.claimable_since or now_ms):
+        since, oldest = queue.claimable_since or now_ms, queue.oldest_ready_at or now_ms
+        throughput, reason = growing.get(queue.name), None
         # ``throughput.claimed`` is per minute, so this compares the time to claim them all with BACKLOG_MS.
         is_behind = (
             throughput is not None
@@ -193,47 +178,31 @@ async def _late_queue_problems(
             and queue.claimable * 60_000 > throughput.claimed * BACKLOG_MS
         )
         if is_behind or since < now_ms - LATE_MS:
-            late.append((since, queue, throughput if is_behind else None))
-    problems = []
-    for since, queue, throughput in sorted(late)[:MAX_PROBLEMS_PER_KIND]:
-        reason = await worker_reason(service, queue, now_ms)
-        problem = Problem(
-            kind="queue_backlog",
-            what=f"The backlog of {queue.name} is growing"
-            if throughput
-            else f"The latency of {queue.name} is high",
-            why=f"{_throughput_text(throughput)}{reason.text[0].upper()}{reason.text[1:]}.",
-            do=reason.do,
-            since=since,
-            tasks=queue.claimable,
-            queue=queue.name,
-        )
-        problems.append(problem)
+            reason = await worker_reason(service, queue, now_ms)
+        elif oldest < now_ms - LATE_MS:
+            await service.wait_for_slot()
+            series, since = statistics.series(queue.name), oldest
+            is_behind = keeps_growing(series, now_ms - oldest)
+            if is_behind or (queue.snoozed_until and not any(series.done[-RECENT_STEPS:])):
+                reason = await limit_reason(service, queue, now_ms)
+        if reason:
+            what, why = f"The latency of {queue.name} is high", ""
+            if throughput and is_behind:
+                what = f"The backlog of {queue.name} is growing"
+                why = f"{throughput.inserted} tasks arrive per minute, and workers start {throughput.claimed}. "
+            why += f"{reason.text[0].upper()}{reason.text[1:]}."
+            problem = _queue_problem("queue_backlog", queue, what, why, reason.do)
+            problems.append(replace(problem, since=since))
+        if len(problems) == MAX_PROBLEMS_PER_KIND:
+            break
     return problems
-
-
-def _throughput_text(throughput: Throughput | None) -> str:
-    if throughput is None:
-        return ""
-    return (
-        f"{throughput.inserted} tasks arrive per minute, and workers start {throughput.claimed}. "
-    )
 
 
 def _paused_queue_problems(queues: list[QueueStats], now_ms: int) -> Iterator[Problem]:
     paused = [
-        queue
-        for queue in queues
-        if queue.paused and (queue.oldest_ready_at or now_ms) < now_ms - LATE_MS
+        it for it in queues if it.paused and (it.oldest_ready_at or now_ms) < now_ms - LATE_MS
     ]
     for queue in sorted(paused, key=lambda item: -item.ready)[:MAX_PROBLEMS_PER_KIND]:
-        yield Problem(
-            kind="queue_paused",
-            severity="note",
-            what=f"{queue.name} is paused",
-            why="Its tasks wait until it is resumed.",
-            do=settings_command("resume", queue.name),
-            since=queue.oldest_ready_at or 0,
-            tasks=queue.ready,
-            queue=queue.name,
-        )
+        what, why = f"{queue.name} is paused", "Its tasks wait until it is resumed."
+        do = settings_command("resume", queue.name)
+        yield replace(_queue_problem("queue_paused", queue, what, why, do), severity="note")

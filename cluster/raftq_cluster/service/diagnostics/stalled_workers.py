@@ -1,95 +1,144 @@
-"""Report workers whose slots are all taken by tasks that do not end. For ``diagnostics.problems``.
+"""Report hung tasks that hold all slots of their workers, of a concurrency limit, or of a schedule without overlap.
+
+A task *hangs* if it has been claimed for ``STALLED_MS``, unless it is a job within its timeout or with recent progress.
+That is only a warning, because the node cannot tell it from a long task. Suspended workflows are not claimed.
 
 The node does not know how many slots a worker has, but a worker with a free slot would claim. So the workers of a queue are
-*stalled* if, for ``STALLED_MS``, the queue has had claimable tasks and no claim, and they have held the same tasks.
-
-The problem is about the queue that holds most of the slots, because the waiting queues are not the cause. It is only a
-warning, because the node cannot tell a hung task from a long one.
+*stalled* if all their tasks hang, and the queue has had claimable tasks and no claim for ``STALLED_MS``. The problem is
+about the queue that holds most of the slots, because the waiting queues are not the cause.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.jobs import FUNCTION_HEADER
+from raftq.wire.names import schedules_queue
 from raftq.wire.printable import printable
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import headers_of, schedule_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
-from raftq_cluster.core.queries import Queues
+from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.held_slots import exhausted_limits, has_concurrency_limit
+from raftq_cluster.service.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
-from raftq_cluster.service.diagnostics.waiting_reasons import claimed_tasks
+from raftq_cluster.service.diagnostics.waiting_reasons import (
+    MAX_CLAIMED_TASKS,
+    and_more,
+    claimed_tasks,
+)
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.protocol.responses import decode_headers
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules.runs import task_key
+from raftq_cluster.service.schedules.stored import UNREADABLE, decode_schedule
 
 STALLED_MS: Final = 60_000
+PROGRESS_MS: Final = 300_000  # a job does not hang for this long after it has reported progress
+MAX_NAMED: Final = 3  # hung tasks in one problem
 MAX_QUEUES: Final = 100  # waiting queues examined, and queues whose running tasks are
 
 
-async def stall_problems(
+async def worker_stalls(
     service: ServiceApi, queues: Sequence[QueueStats], now_ms: int
 ) -> list[Problem]:
     """Return a problem for each set of stalled workers for which some of ``queues`` wait."""
     # A worker's slots are shared with queues that the client may not read.
     node, cutoff = service.with_permissions(READ, EVERYWHERE), now_ms - STALLED_MS
-    events = node.events()
     late = [queue for queue in queues if (queue.claimable_since or now_ms) <= cutoff][:MAX_QUEUES]
-    series, steps = events.statistics().series, STALLED_MS // STEP_MS
+    series, steps = node.events().statistics().series, STALLED_MS // STEP_MS
     starved = {it.name: it for it in late if not any(series(it.name).claimed[-steps:])}
     workers = [it for _, it in node.workers() if not it.ended_at and starved.keys() & it.queues]
-    running = await _running_tasks(node, {name for worker in workers for name in worker.queues})
+    served = await queue_stats(node, *{name for worker in workers for name in worker.queues})
+    busy = dict([(queue.name, queue) for queue in served if queue.claimed][:MAX_QUEUES])
+    running = [task for queue in busy.values() for task in await claimed_tasks(node, queue)]
     served_by = defaultdict[frozenset[str], list[QueueStats]](list)
     for name, queue in starved.items():
         served_by[frozenset(it.name for it in workers if name in it.queues)].append(queue)
     problems = []
     for names, waiting in list(served_by.items())[:MAX_PROBLEMS_PER_KIND]:
         held = [task for task in running if task.claimant in names]
-        # A claim whose time the node does not know precedes the node's start.
-        last_claim_at = max([events.claimed_at(task.id) for task in held], default=now_ms)
-        if last_claim_at > cutoff:
+        if not held or not all(_hangs(node, busy[task.queue], task, now_ms) for task in held):
             continue
         ((holder, _),) = Counter(task.queue for task in held).most_common(1)
         if await service.allows(READ, holder):
-            since = max(last_claim_at, min(queue.claimable_since or 0 for queue in waiting))
-            problems.append(_problem(service, holder, held, waiting, since))
+            own = [task for task in held if task.queue == holder]
+            what = f"All worker slots are taken{', mostly' * (len(own) < len(held))} by {holder}"
+            largest = max(waiting, key=lambda queue: queue.claimable)
+            why = f"It has {len(own):,} of the workers' {len(held):,} running tasks."
+            why += f" Tasks of {largest.name}{and_more(waiting)} cannot start."
+            problems.append(_problem(node, own, what, why, sum(it.claimable for it in waiting)))
     return problems
 
 
-async def _running_tasks(node: ServiceApi, names: set[str]) -> list[TaskRow]:
-    if not names:  # the query would match all queues
-        return []
-    query = Queues(prefixes=(), names=tuple(sorted(names)), limit=len(names))
-    busy = [queue for queue in (await node.read(query, stale=True)).value if queue.claimed]
-    return [task for queue in busy[:MAX_QUEUES] for task in await claimed_tasks(node, queue)]
+async def limit_stalls(
+    service: ServiceApi, queues: Sequence[QueueStats], now_ms: int
+) -> list[Problem]:
+    """Return a problem for each of ``queues`` in which tasks wait for a limit that hung tasks hold."""
+    problems = []
+    for queue in [it for it in queues if it.claimed and has_concurrency_limit(it)][:MAX_QUEUES]:
+        running = await claimed_tasks(service, queue)
+        hung = [task for task in running if _hangs(service, queue, task, now_ms)]
+        holders = await exhausted_limits(service, queue, hung)
+        if limits := sorted([it for it in holders if it.ready], key=lambda it: -it.ready):
+            what = f"Tasks of {queue.name} hold its concurrency limit and do not end"
+            why = f"Its {limits[0].text}, and they hold all slots of {limits[0].owner}{and_more(limits)}."
+            hung = [task for limit in limits for task in holders[limit]]
+            problems.append(_problem(service, hung, what, why, sum(it.ready for it in limits)))
+    return problems[:MAX_PROBLEMS_PER_KIND]
 
 
-def _problem(
-    service: ServiceApi,
-    holder: str,
-    held: Sequence[TaskRow],
-    waiting: Sequence[QueueStats],
-    since: int,
-) -> Problem:
-    own, claimed_at = [task for task in held if task.queue == holder], service.events().claimed_at
-    oldest = min(own, key=lambda task: (claimed_at(task.id), task.id))
-    function = _adapter_function(oldest)
-    largest = max(waiting, key=lambda queue: queue.claimable)
-    others = f" and {len(waiting) - 1} more" if len(waiting) > 1 else ""
+async def schedule_stalls(service: ServiceApi, now_ms: int, only: Collection[str]) -> list[Problem]:
+    """Return a problem for each function whose schedules skip runs because of a hung one."""
+    query = Tasks("", "", (), MAX_CLAIMED_TASKS, omit_values=True, state="claimed", schedule="")
+    runs, problems = await read(service, query), []
+    names = {run.queue for run in runs if not only or run.queue in only}
+    for queue in [it for it in await queue_stats(service, *names) if not it.paused]:
+        hung = [it for it in runs if it.queue == queue.name and _hangs(service, queue, it, now_ms)]
+        if hung := [run for run in hung if await _blocks_schedule(service, run, now_ms)]:
+            what = f"Scheduled runs of {queue.name} do not end"
+            why = "Their schedules allow no overlap, so the next runs are skipped."
+            problems.append(_problem(service, hung, what, why, len(hung)))
+    return problems[:MAX_PROBLEMS_PER_KIND]
+
+
+async def _blocks_schedule(service: ServiceApi, run: TaskRow, now_ms: int) -> bool:
+    key = task_key(run.queue, schedule_of(run.optional).partition(" ")[2])
+    query = Tasks(schedules_queue(run.queue), "", (), 1, omit_values=False, key=key)
+    with suppress(Refusal, *UNREADABLE):  # an unreadable schedule is a problem of its own
+        for row in await read(service.with_permissions(READ, query.queue), query):
+            schedule = decode_schedule(row.data)
+            is_due = (schedule.next_ms(run.created) or now_ms) < now_ms
+            return is_due and not (schedule.overlap or schedule.paused)
+    return False
+
+
+def _hangs(service: ServiceApi, queue: QueueStats, task: TaskRow, now_ms: int) -> bool:
+    claimed_at, progressed_at = service.events().activity(task.id)
+    # A change of a plain task is no progress, because other protocols renew leases with it.
+    has_progress = task.kind and progressed_at > max(claimed_at, now_ms - PROGRESS_MS)
+    return not has_progress and now_ms - claimed_at >= max(STALLED_MS, queue.timeout_ms)
+
+
+def _problem(service: ServiceApi, hung: list[TaskRow], what: str, why: str, count: int) -> Problem:
+    activity = service.events().activity
+    oldest = sorted(hung, key=lambda task: (activity(task.id), task.id))[:MAX_NAMED]
+    function = _adapter_function(oldest[0])
     return Problem(
         kind="workers_stalled",
-        what=f"All worker slots are taken{', mostly' if len(own) < len(held) else ''} by {holder}",
-        why=f"It has {len(own):,} of the workers' {len(held):,} running tasks, and none has ended for"
-        f" at least {STALLED_MS // 1_000} s. Tasks of {largest.name}{others} cannot start."
+        what=what,
+        why=f"{why} Running longest: {', '.join(task.id for task in oldest)}."
         + (f" The oldest runs {function}." if function else ""),
-        do="if they hang, cancel them and give the function a timeout; if they are only long, add workers."
-        f" See the oldest: {command_line('raftq get', oldest.id)}",
-        since=since,
-        tasks=sum(queue.claimable for queue in waiting),
-        queue=holder,
+        do="if they hang, cancel them and give the function a timeout; if they are only long, add slots or report"
+        f" progress. See the oldest: {command_line('raftq get', oldest[0].id)}",
+        since=max(activity(task.id)[0] for task in hung),
+        tasks=count,
+        queue=oldest[0].queue,
     )
 
 

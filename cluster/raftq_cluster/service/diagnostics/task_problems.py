@@ -28,10 +28,11 @@ from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
-from raftq_cluster.core.queries import Failures, Queues, Statuses, Tasks
+from raftq_cluster.core.queries import Failures, Statuses
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.error_groups import ErrorGroup, group_errors
+from raftq_cluster.service.diagnostics.local_reads import queue_stats, read, tasks_by_id
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.releases import MAX_IDLE_MS, Period
 from raftq_cluster.service.events.trends import RECENT_STEPS, FailingQueue
@@ -138,8 +139,8 @@ async def task_problems(
     """
     # Each ``Failure`` of the results counts the tasks that are in one queue with one error.
     query = Failures(patterns=(), limit=MAX_FAILURES)
-    dead_lettered = (await service.read(query, stale=True)).value
-    retried = (await service.read(query._replace(retried=True), stale=True)).value
+    dead_lettered = await read(service, query)
+    retried = await read(service, query._replace(retried=True))
     statistics = service.events().statistics()
     failing = statistics.failing()
     if only:  # before the reports are limited, so that other queues cannot crowd these out
@@ -245,12 +246,11 @@ async def _origin_of(service: ServiceApi, own: _Origin, examples: Sequence[TaskR
     for _ in range(MAX_DEPTH):
         if not (ids := tuple(task.id for task in tasks if task.kind == WORKFLOW)):
             break
-        rows = (await service.read(Statuses(tasks[0].queue, ids), stale=True)).value
+        rows = await read(service, Statuses(tasks[0].queue, ids))
         statuses = filter(None, (waits_of(row) for row in rows))
         if not (ids := tuple(it.failed_child for it in statuses if it.failed_child)):
             break
-        query = Tasks("", "", ids, len(ids), omit_values=True)
-        children = (await service.read(query, stale=True)).value
+        children = await tasks_by_id(service, ids)
         if not (tasks := [child for child in children if child.queue == children[0].queue]):
             return own._replace(queue="")  # they are gone, or the client may not read them
         errors = {mask_error(first_line(task.err)) for task in tasks}
@@ -289,8 +289,7 @@ async def _failed_problem(
 ) -> Problem:
     failure = group.failures[0]
     ids = tuple(id_ for it in group.failures for id_ in it.examples)
-    query = Tasks(failure.queue, "", ids, len(ids), omit_values=True)
-    examples = (await service.read(query, stale=True)).value
+    examples = await tasks_by_id(service, ids, failure.queue)
     # If only some need a fork, the requeue runs the others, and then says so.
     needs_fork = examples and all(
         reason_code_of(task.optional) == "needs_fork" for task in examples
@@ -322,13 +321,8 @@ async def _retried_problem(
     """Report a failing queue with its most frequent error."""
     group = max(groups, key=lambda group: sum(it.tasks for it in group.failures))
     tasks_to_retry = sum(failure.tasks for failure in retried)
-    stats = (
-        await service.read(Queues(prefixes=(), names=(queue.name,), limit=1), stale=True)
-    ).value
-    failed, healthy = (
-        tasks_to_retry + queue.dead_lettered,
-        queue.done + sum(it.suspended for it in stats),
-    )
+    failed = tasks_to_retry + queue.dead_lettered
+    healthy = queue.done + sum(it.suspended for it in await queue_stats(service, queue.name))
     subject = f"{failed:,} of {failed + healthy:,} tasks" if healthy else "All tasks"
     succeeded = f" Succeeded since the first failure: {queue.done or 'none'}."
     if group.reason_code == "step_failed":  # the node does not count the steps that succeed

@@ -38,9 +38,10 @@ from raftq_cluster.core.field_types import (
     reason_code_of,
 )
 from raftq_cluster.core.outcomes import GroupStats, Pause, Plan, QueueStats, TaskRow
-from raftq_cluster.core.queries import Groups, Queues, Statuses, Tasks, Time
+from raftq_cluster.core.queries import Groups, Statuses, Tasks, Time
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.local_reads import queue_stats, read, tasks_by_id
 from raftq_cluster.service.diagnostics.workflow_problems import code_mismatch_advice
 from raftq_cluster.service.protocol.responses import task_document
 from raftq_cluster.service.workflows.rules import waits_of
@@ -80,10 +81,7 @@ class Explainer:
 
     async def children(self, parent: str, ids: Sequence[str]) -> list[TaskRow]:
         """Return those of the first ``MAX_AWAITED`` tasks that are its children, and that the client may read."""
-        if not (sample := tuple(ids[:MAX_AWAITED])):
-            return []
-        query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
-        rows = (await self._service.read(query, stale=True)).value
+        rows = await tasks_by_id(self._service, ids[:MAX_AWAITED])
         # Any client can write a status or a journal.
         return [row for row in rows if OptionalFields(*row.optional).parent == parent]
 
@@ -108,7 +106,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
 
 
 async def _waits_of(service: ServiceApi, task: TaskRow) -> Waits | None:
-    rows = (await service.read(Statuses(task.queue, (task.id,)), stale=True)).value
+    rows = await read(service, Statuses(task.queue, (task.id,)))
     return waits_of(rows[0]) if rows else None
 
 
@@ -122,12 +120,11 @@ async def _reason_of(service: ServiceApi, task: TaskRow, now_ms: int, depth: int
     if _is_dead_lettered(task):
         do = f"fix the cause; then: {_retry_command(task)}"
         return Reason(code="failed", text="it has failed permanently", do=do)
-    query = Queues(prefixes=(), names=(task.queue,), limit=1)
-    queues = (await service.read(query, stale=True)).value
+    queues = await queue_stats(service, task.queue)
     if not queues:  # the task has left the queue since it was read
         return Reason(code="busy", text="it is ready")
     (queue,) = queues
-    (group,) = (await service.read(Groups(task.queue, group=task.group), stale=True)).value
+    (group,) = await read(service, Groups(task.queue, group=task.group))
     limit = _pause_of(queue, group, now_ms)
     if not is_started(task.optional):  # no limit holds back a wake-up
         limit = (
@@ -149,9 +146,7 @@ async def _later_reason(service: ServiceApi, task: TaskRow, now_ms: int, depth: 
 async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
     """Return the reason for a task that waits for other tasks. It prefers to name one that needs a person's action."""
     ids = task.after.split(" ")
-    sample = tuple(ids[:MAX_AWAITED])
-    query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
-    awaited = (await service.read(query, stale=True)).value
+    awaited = await tasks_by_id(service, ids[:MAX_AWAITED])
     failed = {row.id: row for row in awaited if _is_dead_lettered(row)}
     retried = [row.id for row in awaited if _has_error(row)]
     shown_id = (list(failed) or retried or ids)[0]
@@ -160,8 +155,7 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
         state, do = " (dead-lettered)", _retry_command(failed[shown_id])
     elif retried:
         state = " (retrying)"
-    others = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
-    text = f"it is waiting for {shown_id}{state}{others}"
+    text = f"it is waiting for {shown_id}{state}{and_more(ids)}"
     return Reason(code="after", text=text, do=do, task=shown_id)
 
 
@@ -192,7 +186,7 @@ async def _snooze_reason(service: ServiceApi, task: TaskRow, now_ms: int) -> Rea
     if has_holder(task):
         return None
     why = ""
-    for row in (await service.read(Statuses(task.queue, (task.id,)), stale=True)).value:
+    for row in await read(service, Statuses(task.queue, (task.id,))):
         with suppress(MsgspecError, UnicodeDecodeError):  # any client can store a status
             snoozed = json.decode(row.status, type=Snoozed)
             why = f" ({first_line(snoozed.reason)})" if snoozed.claims == task.claims else ""
@@ -255,8 +249,8 @@ async def group_documents(
     service: ServiceApi, name: str, rows: Sequence[GroupStats]
 ) -> list[Group]:
     """Return the documents for some groups of a queue, each with what holds it back."""
-    now_ms = (await service.read(Time(), stale=True)).value
-    queues = (await service.read(Queues(prefixes=(), names=(name,), limit=1), stale=True)).value
+    now_ms = await read(service, Time())
+    queues = await queue_stats(service, name)
     documents = []
     for row in rows:
         document = Group(
@@ -302,6 +296,11 @@ def _pause_reason(pause: Pause, now_ms: int) -> Reason:
     options = "" if pause.group is None else f"--group {quoted(pause.group)}"
     do = f"{'to end that now: ' if pause.until else ''}{settings_command('resume', pause.queue, options)}"
     return Reason(code=code, text=f"{subject} is {code}{end}{why}", do=do, until=pause.until)
+
+
+def and_more(items: Sequence[object]) -> str:
+    """Return what follows the name of the first item, such as " and 2 more"."""
+    return f" and {len(items) - 1} more" if len(items) > 1 else ""
 
 
 def group_text(group: str) -> str:
@@ -356,6 +355,23 @@ def _blocking_group_limit(queue: QueueStats, stats: GroupStats, now_ms: int) -> 
         text = f"the rate limit of {group} is {rate}, and the next claim is allowed in {next_in}"
         return Reason(code="rate_per_group", text=text, until=next_at)
     return None
+
+
+async def limit_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> Reason | None:
+    """Return what slows down a whole queue, even if it allows a claim just now. Return None if a tenant is held back."""
+    if queue.snoozed_until:
+        return _pause_of(queue, GroupStats(""), now_ms)
+    limits = {"max_running": queue.max_running, "rate": queue.rate}
+    for group in await read(service, Groups(queue.name)):  # the largest
+        own = {it: getattr(queue, it) for it in ("max_running_per_group", "rate_per_group")}
+        is_tenant = group.name and (group.plan or any(own.values()))
+        is_own = _blocking_group_limit(queue, group, now_ms) or not _blocking_limit(queue, now_ms)
+        if group.pause or (is_tenant and is_own):
+            return None
+        limits |= {"order": "strict"} if queue.order == "strict" else own
+    text = " and ".join(f"its {name} is {value}" for name, value in limits.items() if value)
+    do = "enqueue less, or raise the limit in the code or with raftq queues set"
+    return Reason(code="busy", text=text, do=do) if text else None
 
 
 async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> Reason:
@@ -416,11 +432,8 @@ def restart_advice(worker: str) -> str:
 
 def _running_text(count: int, name: str, queue: QueueStats) -> str:
     one, several = ("batch", "batches") if queue.batch_size else ("task", "tasks")
-    return (
-        f"1 {one} of {name} is running"
-        if count == 1
-        else f"{count} {several} of {name} are running"
-    )
+    noun, verb = (one, "is") if count == 1 else (several, "are")
+    return f"{count} {noun} of {name} {verb} running"
 
 
 async def unserved_queues(
@@ -478,15 +491,12 @@ async def _holds_tasks(service: ServiceApi, worker: WorkerStatus) -> bool:
     """Return whether a worker holds a task in any of its queues."""
     for name in worker.queues:
         query = Tasks(name, claimant=worker.name, ids=(), limit=1, omit_values=True)
-        if (await service.read(query, stale=True)).value:
+        if await read(service, query):
             return True
     return False
 
 
 async def claimed_tasks(service: ServiceApi, queue: QueueStats) -> list[TaskRow]:
     """Read up to ``MAX_CLAIMED_TASKS`` claimed tasks of a queue, without their values."""
-    claimed = Tasks(
-        queue.name, claimant="", ids=(), limit=MAX_CLAIMED_TASKS, omit_values=True, state="claimed"
-    )
-    rows: list[TaskRow] = (await service.read(claimed, stale=True)).value
-    return rows
+    query = Tasks(queue.name, "", (), MAX_CLAIMED_TASKS, omit_values=True, state="claimed")
+    return list(await read(service, query))

@@ -11,7 +11,7 @@ healthy workflows.
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from sys import maxsize
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import MsgspecError, json
 
@@ -37,6 +37,7 @@ from raftq_cluster.core.stored_value import loaded
 from raftq_cluster.core.tables.workflow_index import DROPPED_FIELD
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.error_groups import long_line
+from raftq_cluster.service.diagnostics.local_reads import read, tasks_by_id
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.rules import waits_of
@@ -81,27 +82,23 @@ async def workflow_problems(
     node = service.with_permissions(READ, EVERYWHERE)
     query = Failures(patterns=(), limit=MAX_ERRORS, retried=True)
     problems, explained = [], set()
-    for queue, rows in _by_queue(await _read(service, query)).items():
+    for queue, rows in _by_queue(await read(service, query)).items():
         if not only or queue in only:
             for problem, stuck in _stuck_problems(
                 queue, await _stuck_in(node, queue, rows), now_ms
             ):
                 problems.append(problem)
                 explained |= {(queue, it.failure.error) for it in stuck}
-    for queue, children in (await _read(node, DeadChildren())).items():
+    for queue, children in (await read(node, DeadChildren())).items():
         is_waiting = queue == work_queue_of(queue) and (not only or queue in only)
         if is_waiting and await service.allows(READ, queue):
             problems.append(await _dead_child_problem(service, queue, children))
-    names = [name for name in await _read(node, WorkflowFunctions()) if not only or name in only]
+    names = [name for name in await read(node, WorkflowFunctions()) if not only or name in only]
     for problem in await _dropped_signal_problems(node, names):
         problems += [problem] if await service.allows(READ, problem.queue) else []
     return sorted(problems, key=lambda problem: -problem.tasks)[
         : 2 * MAX_PROBLEMS_PER_KIND
     ], explained
-
-
-async def _read(service: ServiceApi, query: Any) -> Any:
-    return (await service.read(query, stale=True)).value
 
 
 def _by_queue(failures: Sequence[Failure]) -> dict[str, list[Failure]]:
@@ -115,8 +112,8 @@ def _by_queue(failures: Sequence[Failure]) -> dict[str, list[Failure]]:
 async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> list[_Stuck]:
     """Tell from the newest task of each error whether its tasks are stuck."""
     by_id = {row.examples[0]: row for row in rows}
-    tasks = await _read(node, Tasks(queue, "", tuple(by_id), len(by_id), omit_values=True))
-    statuses = await _read(node, Statuses(queue, tuple(by_id)))
+    tasks = await tasks_by_id(node, by_id, queue)
+    statuses = await read(node, Statuses(queue, tuple(by_id)))
     reasons = {row.id: waits.problem for row in statuses if (waits := waits_of(row))}
     found: list[_Stuck] = []
     for task in tasks:
@@ -133,7 +130,7 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
 
 async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
     try:
-        (row,) = await _read(node, Tasks(task.queue, "", (task.id,), 1, omit_values=False))
+        (row,) = await read(node, Tasks(task.queue, "", (task.id,), 1, omit_values=False))
         since = raw_header(loaded(job_header_of(row.optional))).incompatible_since
         return json.decode(since, type=int) or task.modified
     except (MsgspecError, ValueError, RecursionError):  # it is gone, or it is no job
@@ -203,7 +200,7 @@ async def _dropped_signal_problems(node: ServiceApi, functions: Sequence[str]) -
         tuple(functions), (maxsize, ""), MAX_DROPPED, status_part=DROPPED_FIELD, max_value_bytes=0
     )
     found = defaultdict[str, list[tuple[TaskRow, str]]](list)
-    for row, status in await _read(node, query):
+    for row, status in await read(node, query):
         if (waits := waits_of(status)) and waits.dropped:
             found[row.queue].append((row, waits.dropped[0]))
     problems = []

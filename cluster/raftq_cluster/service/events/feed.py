@@ -110,6 +110,7 @@ class EventFeed:
         self.rates = WorkRates()
         self.scheduler = ReaderScheduler()
         self.is_closed = False
+        self.restarted_at = 0
         self.outage = ""  # see ``Backend.on_outage``
         self.watches = Watches()
         self._readers_limit = readers_limit
@@ -121,6 +122,7 @@ class EventFeed:
         self._history.restart(index, now_ms)
         # Forget when the running tasks were claimed, because the events of their ends may have been skipped.
         self.rates.tally.claimed_at.clear()
+        self.restarted_at = now_ms
         self._wake_readers()
         self.watches.wake_all()
 
@@ -139,8 +141,9 @@ class EventFeed:
         """Take the marks of the log entry ``index``."""
         self._history.record_history(index, now_ms, marks)
 
-    def logged(self, ids: Sequence[str]) -> None:
+    def logged(self, now_ms: int, ids: Sequence[str]) -> None:
         """Take the ids of the tasks whose logs have grown, and of the docs that were written."""
+        self.rates.tally.note_progress(now_ms, ids)
         self.watches.wake_log_readers(ids)
 
     def set_outage(self, outage: str) -> None:

@@ -15,6 +15,7 @@ from raftq_cluster.core import events as ev
 MAX_QUEUES: Final = 1_000  # queues for which ``rates`` and ``durations`` keep statistics
 MAX_NEW_QUEUES: Final = 100  # new queues admitted each second once MAX_QUEUES is reached
 MAX_CLAIMED: Final = 100_000  # running tasks whose claim time is remembered
+_PRUNE_MS: Final = 60_000  # how often the progress of tasks without a known claim is forgotten
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
 _BATCH_SIZE: Final = ev.Event._fields.index("batch_size")
 _FAILURES: Final = frozenset({ev.RETRIED, ev.FAILED})
@@ -49,10 +50,12 @@ class Tally:
     def __init__(self, known: Mapping[str, object]) -> None:
         self.queues: dict[str, QueueTally] = {}
         self.claimed_at: dict[str, int] = {}  # task id -> time of its claim, roughly oldest first
+        self.progressed_at: dict[str, int] = {}  # task id -> time of its last change or log record
+        self._pruned_at = 0
         self._known = known
         self._new_queues = 0
 
-    def add(self, now_ms: int, events: Sequence[ev.Raw]) -> None:
+    def add(self, now_ms: int, events: Sequence[ev.Raw]) -> None:  # noqa: C901 - one pass, for speed
         """Count the events of an entry."""
         claimed_at = self.claimed_at
         queue: object = None  # so the first event sets ``tally``
@@ -74,11 +77,21 @@ class Tally:
                 if began_ms is not None and kind in _ENDS_RUN:
                     tally.ran_ms.append(now_ms - began_ms)
                     if kind in _FAILURES:
-                        worker = event[4]
-                        tally.workers[worker] = None
+                        tally.workers[event[4]] = None
+            elif kind == ev.CHANGED:
+                self.note_progress(now_ms, [event[2]])
         if len(claimed_at) > MAX_CLAIMED:
             for id_ in list(islice(claimed_at, len(claimed_at) - MAX_CLAIMED)):
                 del claimed_at[id_]
+
+    def note_progress(self, now_ms: int, ids: Sequence[str]) -> None:
+        """Note that tasks were written. Those that were claimed before a restore are not in ``claimed_at``."""
+        if now_ms >= self._pruned_at + _PRUNE_MS:
+            old, last, self._pruned_at = self.progressed_at.items(), self._pruned_at, now_ms
+            self.progressed_at = {
+                id_: at for id_, at in old if at >= last or id_ in self.claimed_at
+            }
+        self.progressed_at |= dict.fromkeys(ids, now_ms)
 
     def take(self) -> dict[str, QueueTally]:
         """Return the tally of each queue, and reset the counts."""

@@ -14,6 +14,7 @@ A queue is *growing* if more tasks are inserted than claimed, step after step.
 
 from typing import Final, NamedTuple
 
+from raftq.wire.events import SeriesReply
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED
 from raftq_cluster.service.events.failure_runs import MIN_FAILURE_RATIO, WINDOW_MS
 from raftq_cluster.service.events.rates import STEP_MS, QueueHistory, Series, WorkRates
@@ -26,6 +27,7 @@ RECENT_STEPS: Final = WINDOW_MS // STEP_MS
 MIN_FAILED: Final = 5
 # A queue must grow for this many steps to be reported, so that a single bulk insert does not count.
 GROWING_STEPS: Final = 3
+_PARTS: Final = 5
 
 
 class FailingQueue(NamedTuple):
@@ -87,6 +89,15 @@ def growing_queues(rates: WorkRates, now_ms: int) -> dict[str, Throughput]:
     step = now_ms // STEP_MS
     throughputs = {name: _growth(history.series, step) for name, history in rates.histories.items()}
     return {name: throughput for name, throughput in throughputs.items() if throughput}
+
+
+def keeps_growing(series: SeriesReply, for_ms: int) -> bool:
+    """Return whether more tasks arrived than ended in each fifth of a period (of up to an hour), and no fewer lately."""
+    counts = zip(series.inserted, series.done, series.failed, strict=True)
+    growth = [inserted - done - failed for inserted, done, failed in counts][::-1]
+    size = min(for_ms // STEP_MS, len(growth)) // _PARTS
+    parts = [sum(growth[part * size : (part + 1) * size]) for part in range(_PARTS)]
+    return min(parts) > 0 and sum(growth[: GROWING_STEPS + 1]) >= 0
 
 
 def _growth(series: Series, step: int) -> Throughput | None:

@@ -222,6 +222,11 @@ class EventView:
         """Return when a task was claimed; 0 if unknown. The caller must check read permission on the task."""
         return self._feed.rates.tally.claimed_at.get(id_, 0)
 
+    def activity(self, id_: str) -> tuple[int, int]:
+        """Return when a held task was claimed at the latest, and when it or its logs were last written, or 0."""
+        progressed_at = self._feed.rates.tally.progressed_at.get(id_, 0)
+        return self.claimed_at(id_) or self._feed.restarted_at, progressed_at
+
     def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
         """Search the window for one time slice, and add the ``counts`` events if they are wanted."""
         if begin < (since := self._since):

@@ -13,6 +13,7 @@ So a schedule without workers has one waiting run, which stands for all that wer
 """
 
 from collections.abc import Sequence
+from hashlib import blake2b
 from typing import Final
 
 from msgspec import UNSET, Raw, json
@@ -40,6 +41,11 @@ def is_function(queue: str) -> bool:
     """Return whether a queue can have schedules."""
     _app, slash, name = queue.rpartition("/")
     return bool(slash and name) and role_of(queue) == "work" and not is_for_schedules(queue)
+
+
+def task_key(queue: str, key: str) -> str:
+    """Return the key of a schedule's task. It is a hash, because the two together can be longer than a task's key."""
+    return blake2b(f"{queue} {key}".encode(), digest_size=16).hexdigest()
 
 
 def open_runs(schedule: StoredSchedule) -> Tasks:

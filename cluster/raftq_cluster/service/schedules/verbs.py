@@ -56,8 +56,7 @@ class _Access:
         self._call, self._client, self._request = call, client, request
         self.queue = schedules_queue(request.queue)
         check_queue(self.queue)
-        # A hash, because the function and the key together can be longer than a task's key.
-        self.key = blake2b(f"{request.queue} {request.key}".encode(), digest_size=16).hexdigest()
+        self.key = runs.task_key(request.queue, request.key)
         self._node = client.with_permissions(ALL & ~ADMIN, self.queue, request.queue)
         self.task: wire.Task | None = None
         self.index = self.now_ms = 0

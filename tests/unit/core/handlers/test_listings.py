@@ -86,7 +86,7 @@ def test_stats_separate_ready_claimed_and_delayed() -> None:
     table.insert("/a")
     at = table.stats("/a").oldest_ready_at
     assert table.stats("/a") == QueueStats(
-        "/a", 2, 2, 0, 0, 0, at, "random", False, claimable=2, claimable_since=at
+        "/a", 2, 2, 0, 0, 0, at, "random", False, claimable=2, claimable_since=at, demand=2
     )
     table.insert("/a", arrival=op.DELAY, ms=9_000)
     table.claim_one("/a")
@@ -199,7 +199,9 @@ def test_largest_queues_query_ranks_and_totals_incrementally(
     assert steps == 2
     assert counts(found) == {"/c": 4, "/b/key=value": 3}
     oldest = table.stats("/a/two").oldest_ready_at
-    assert total == QueueTotals(6, 6, 3, 1, 0, 1, 1, oldest, claimable=6, claimable_since=oldest)
+    assert total == QueueTotals(
+        6, 6, 3, 1, 0, 1, 1, oldest, claimable=6, claimable_since=oldest, demand=7
+    )
 
 
 def test_queues_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -127,7 +127,7 @@ def test_incremental_configure_matches_immediate_configure(
         assert at_once.entry(*operations) == outcomes
         # The estimate of claimable tasks follows when a queue has been updated.
         found, expected = (
-            [row._replace(claimable=0, claimable_since=None) for row in it.queues("/")]
+            [row._replace(claimable=0, demand=0, claimable_since=None) for row in it.queues("/")]
             for it in (table, at_once)
         )
         assert found == expected

@@ -65,7 +65,7 @@ CREATE INDEX ON raftq.unused_value (index);
 CREATE TABLE raftq.queue_stats (
     name text PRIMARY KEY,
     tasks bigint, ready bigint, claimed bigint, delayed bigint, blocked bigint, retrying bigint, suspended bigint,
-    paused boolean, oldest_ready_at bigint, claimable bigint, updated_at timestamptz
+    paused boolean, oldest_ready_at bigint, claimable bigint, demand bigint, updated_at timestamptz
 ) WITH (fillfactor = 50);
 CREATE TABLE raftq.queue_stats_version (
     version uuid NOT NULL, updated_at timestamptz NOT NULL, is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only));
@@ -73,7 +73,7 @@ INSERT INTO raftq.queue_stats_version VALUES (gen_random_uuid(), 'epoch');
 
 CREATE VIEW raftq.queues AS
     SELECT name, tasks, ready, claimed, delayed, blocked, retrying, suspended, paused,
-        to_timestamp(oldest_ready_at / 1000.0) AS oldest_ready_at, claimable, updated_at
+        to_timestamp(oldest_ready_at / 1000.0) AS oldest_ready_at, claimable, demand, updated_at
     FROM raftq.queue_stats;
 
 -- Tasks that applications have inserted in their own transactions. A row is deleted by the transaction that logs it.
@@ -545,10 +545,10 @@ BEGIN
         DELETE FROM raftq.queue_stats WHERE name = ANY (ARRAY(SELECT name FROM unnest(v_rows) WHERE tasks IS NULL));
         INSERT INTO raftq.queue_stats
             SELECT name, tasks, ready, claimed, delayed, blocked, retrying, suspended, paused, oldest_ready_at,
-                claimable, now()
+                claimable, demand, now()
             FROM unnest(v_rows) WHERE tasks IS NOT NULL
         ON CONFLICT (name) DO UPDATE SET (name, tasks, ready, claimed, delayed, blocked, retrying, suspended, paused,
-            oldest_ready_at, claimable, updated_at) = ROW(excluded.*);
+            oldest_ready_at, claimable, demand, updated_at) = ROW(excluded.*);
     END IF;
     RETURN v_version;
 END $$;

@@ -260,7 +260,7 @@ def _notify_events(
         if applied.events:
             listener.applied(index, machine.now_ms, applied.events)
         if applied.logged:
-            listener.logged(applied.logged)
+            listener.logged(machine.now_ms, applied.logged)
         if applied.history:
             listener.record_history(index, machine.now_ms, applied.history)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers

@@ -1,0 +1,24 @@
+"""Read this node's own state, so that diagnostics also work without a leader."""
+
+from collections.abc import Collection
+from typing import Any
+
+from raftq_cluster.core.outcomes import QueueStats, TaskRow
+from raftq_cluster.core.queries import Query, Queues, Tasks
+from raftq_cluster.service.api import ServiceApi
+
+
+async def read(service: ServiceApi, query: Query) -> Any:
+    """Return the result of a query."""
+    return (await service.read(query, stale=True)).value
+
+
+async def queue_stats(service: ServiceApi, *names: str) -> list[QueueStats]:
+    """Return those of these queues that have tasks."""
+    return await read(service, Queues((), tuple(sorted(names)), len(names))) if names else []
+
+
+async def tasks_by_id(service: ServiceApi, ids: Collection[str], queue: str = "") -> list[TaskRow]:
+    """Return those of these tasks that exist, without their values; with ``queue``, those that are in it."""
+    query = Tasks(queue, "", tuple(ids), len(ids), omit_values=True)
+    return await read(service, query) if ids else []
