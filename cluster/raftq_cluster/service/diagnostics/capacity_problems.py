@@ -7,6 +7,8 @@ is of the space that tasks can use, so other files on it do not count until they
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import MemberStatus, Status
@@ -14,10 +16,10 @@ from raftq_cluster.core.outcomes import SpaceUse
 from raftq_cluster.core.queries import LargestUses
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.local_reads import read
+from raftq_cluster.service.diagnostics.node_problems import node_warning
 
 WARNING_PERCENT: Final = 80
 MAX_NAMED: Final = 3  # queues and namespaces in one problem
-_REFUSED: Final = "New tasks are refused"
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
@@ -54,35 +56,25 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
 
 def _limit_problem(status: Status, limit: _Limit, uses: Sequence[SpaceUse]) -> Problem:
     is_refusing, node = status.capacity.lacks == limit.resource, limit.node
-    how_full = (
-        f"{limit.percent} % of the {limit.resource} limit of {node} ({_size(limit.max_bytes)})"
-    )
-    return Problem(
-        kind="node_warning",
-        severity="critical" if is_refusing else "warning",
-        what=f"{_REFUSED}: tasks take {how_full}" if is_refusing else f"Tasks take {how_full}",
-        why=f"{_named(uses)}{'' if is_refusing else 'At 100 %, new tasks are refused.'}".strip(),
-        do=_advice(f"raise {limit.flag} on {node}", uses),
-        node=node,
-    )
+    what = f"Tasks take {limit.percent} % of the {limit.resource} limit of {node} ({_size(limit.max_bytes)})"
+    why = f"{_named(uses)}{'' if is_refusing else 'At 100 %, new tasks are refused.'}".strip()
+    problem = node_warning(node, what, why, _advice(f"raise {limit.flag} on {node}", uses))
+    return _refusing(problem) if is_refusing else problem
+
+
+def _refusing(warning: Problem) -> Problem:
+    what = f"New tasks are refused: {warning.what[0].lower()}{warning.what[1:]}"
+    return replace(warning, severity="critical", what=what)
 
 
 def _key_problems(status: Status) -> Iterator[Problem]:
     capacity = status.capacity
     percent = 100 * capacity.key_bytes // capacity.max_key_bytes
     if percent >= WARNING_PERCENT:
-        how_full = f"keys take {percent} % of their limit ({_size(capacity.max_key_bytes)})"
-        is_refusing = capacity.lacks == "keys"
-        yield Problem(
-            kind="node_warning",
-            severity="critical" if is_refusing else "warning",
-            what=f"{_REFUSED}: idempotency {how_full}"
-            if is_refusing
-            else f"Idempotency {how_full}",
-            why="Each write keeps one for five minutes.",
-            do="send fewer and larger requests, or raise --max-stored-bytes",
-            node=status.node,
-        )
+        what = f"Idempotency keys take {percent} % of their limit ({_size(capacity.max_key_bytes)})"
+        do = "send fewer and larger requests, or raise --max-stored-bytes"
+        problem = node_warning(status.node, what, "Each write keeps one for five minutes.", do)
+        yield _refusing(problem) if capacity.lacks == "keys" else problem
 
 
 def _disk_percent(member: MemberStatus) -> int:
@@ -103,32 +95,18 @@ def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iter
         # Tasks in flight can take the room of a disk that is not full yet.
         names = " and ".join(member.id for member in full) or status.capacity.disk_node
         disks = f"disks of {names} are" if len(full) > 1 else f"disk of {names} is"
-        yield Problem(
-            kind="node_warning",
-            severity="critical",
-            what=f"{_REFUSED}: the {disks} nearly full",
-            why=f"{_named(uses)}Workers can still finish tasks, unless their results are large.",
-            do=_advice(f"free disk space on {names}", uses),
-            since=min([_since(member, now_ms) for member in full], default=0),
-            node=status.capacity.disk_node,
-        )
+        why = f"{_named(uses)}Workers can still finish tasks, unless their results are large."
+        what, do = f"The {disks} nearly full", _advice(f"free disk space on {names}", uses)
+        since = min([_since(member, now_ms) for member in full], default=0)
+        yield _refusing(node_warning(status.capacity.disk_node, what, why, do, since))
         return
     for member in filling:
+        how_full, effect = f"{_disk_percent(member)} %", "At 100 %, it has no room for new tasks."
         if member.is_full:
             how_full, effect = "nearly", f"{member.id} falls behind until it has space again."
-        else:
-            how_full, effect = (
-                f"{_disk_percent(member)} %",
-                "At 100 %, it has no room for new tasks.",
-            )
-        yield Problem(
-            kind="node_warning",
-            what=f"The disk of {member.id} is {how_full} full",
-            why=f"{_named(uses)}{effect}",
-            do=_advice(f"free disk space on {member.id}", uses),
-            since=_since(member, now_ms),
-            node=member.id,
-        )
+        what, why = f"The disk of {member.id} is {how_full} full", f"{_named(uses)}{effect}"
+        do = _advice(f"free disk space on {member.id}", uses)
+        yield node_warning(member.id, what, why, do, _since(member, now_ms))
 
 
 def _since(member: MemberStatus, now_ms: int) -> int:
