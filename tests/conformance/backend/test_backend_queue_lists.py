@@ -48,7 +48,7 @@ async def test_largest_queues_includes_totals(subject: Subject) -> None:
     (a,) = await subject.ask(queries.Queues((), ("/a",), 1))
     assert total == QueueTotals(
         queues=5, ready=2, paused=1, claimed=1, delayed=1, failed=1, finished=1,
-        oldest_ready_at=a.oldest_ready_at, claimable=2, claimable_since=a.oldest_ready_at,
+        oldest_ready_at=a.oldest_ready_at, claimable=2, claimable_since=a.oldest_ready_at, demand=3,
     )  # fmt: skip
     assert (await subject.ask(queries.LargestQueues(("/a",), (), 9)))[0].queues == 2
 

@@ -98,7 +98,7 @@ async def schedule_stalls(service: ServiceApi, now_ms: int, only: Collection[str
     query = Tasks("", "", (), MAX_CLAIMED_TASKS, omit_values=True, state="claimed", schedule="")
     runs, problems = await read(service, query), []
     names = {run.queue for run in runs if not only or run.queue in only}
-    for queue in [it for it in await queue_stats(service, *names) if not it.paused]:
+    for queue in [it for it in await queue_stats(service, *names) if not it.paused][:MAX_QUEUES]:
         hung = [it for it in runs if it.queue == queue.name and _hangs(service, queue, it, now_ms)]
         if hung := [run for run in hung if await _blocks_schedule(service, run, now_ms)]:
             what = f"Scheduled runs of {queue.name} do not end"
