@@ -37,7 +37,7 @@ HERE = Path(__file__).resolve().parent
 PACKAGES = (
     "dbos==3.9.0",
     "restate-sdk==1.2.0",
-    "granian",
+    "granian==2.8.10",
     "aiohttp",
     "uvloop",
     f"pydantic=={version('pydantic')}",
