@@ -156,7 +156,7 @@ class SignedTokens:
                 options=_OPTIONS,
             )
             not_before, expires_at = int(claims.get("nbf", 0)), int(claims["exp"])
-        except (jwt.PyJWTError, TypeError, ValueError) as error:
+        except (jwt.PyJWTError, OverflowError, TypeError, ValueError) as error:
             raise TokenRefusedError(f"this token of {issuer.host} is not valid: {error}") from None
         now_s = int(self._clock())
         if now_s >= expires_at + LEEWAY_S:

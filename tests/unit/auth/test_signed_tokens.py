@@ -78,6 +78,7 @@ async def test_identify_derives_name_and_grants_from_jwt_claims(
         ({"aud": "another"}, "Audience doesn't match"),
         ({"exp": None}, 'missing the "exp" claim'),
         ({"exp": "soon"}, "login.example.org is not valid: "),
+        ({"exp": float("inf")}, "login.example.org is not valid: "),
         ({"aud": None}, 'missing the "aud" claim'),
         ({"sub": None}, 'missing the "sub" claim'),
         ({"exp": NOW_S - LEEWAY_S}, "expired 10 s ago, by the clock of this node"),
