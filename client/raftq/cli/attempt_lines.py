@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from raftq.cli.terminal import labelled
 from raftq.cli.times import local_clock
 from raftq.wire.durations import SECOND_MS, format_duration
-from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq.wire.history import Attempt
@@ -25,5 +25,5 @@ def attempt_lines(attempts: "Iterable[Attempt]") -> Iterator[str]:
         start = local_clock(attempt.started) if attempt.started else "?"
         took, error = span_text(attempt.started, attempt.ended), attempt.error.partition("\n")[0]
         parts = filter(None, (start, took, attempt.outcome, attempt.worker, error))
-        yield printable(f"{'attempt':<10}{'  '.join(parts)}")
-        yield from (printable(f"{'':<12}{line}") for line in attempt.log.split("\n") if line)
+        log = [f"  {line}" for line in attempt.log.split("\n") if line]
+        yield from labelled("attempt", ["  ".join(parts), *log])

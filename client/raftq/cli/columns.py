@@ -25,7 +25,6 @@ from raftq.cli.documents import (
 )
 from raftq.cli.times import clock_in_zone, local_clock
 from raftq.wire.durations import format_duration
-from raftq.wire.printable import printable
 from raftq.wire.worker_names import place_of
 
 if TYPE_CHECKING:
@@ -76,7 +75,7 @@ def value_text(value: Any) -> str:
     """Format a task's value as one line."""
     if isinstance(value, bytes):
         return ascii(value)
-    return printable(json.dumps(value, ensure_ascii=False))
+    return json.dumps(value, ensure_ascii=False)
 
 
 def truncate(text: str, max_chars: int) -> str:
@@ -85,7 +84,7 @@ def truncate(text: str, max_chars: int) -> str:
 
 
 def _field(name: str) -> Formatter:
-    return lambda row, _now_ms: printable(str(getattr(row, name)))
+    return lambda row, _now_ms: str(getattr(row, name))
 
 
 def _time_field(name: str) -> Formatter:
@@ -103,8 +102,7 @@ def _document_field(to_document: Callable[[Any], Document], name: str) -> Format
         value = to_document(row)[name]
         if value is None:
             return ""
-        text = value if isinstance(value, str) else value_text(value)
-        return truncate(printable(text), _MAX_VALUE_CHARS)
+        return truncate(value if isinstance(value, str) else value_text(value), _MAX_VALUE_CHARS)
 
     return show
 
@@ -136,13 +134,13 @@ def task_state(task: "Task", now_ms: int) -> str:
 
 def _value(row: "Task | Doc", _now_ms: int) -> str:
     if getattr(row, "value_size", 0):
-        return truncate(printable(value_preview(cast("Task", row))), _MAX_VALUE_CHARS)
+        return truncate(value_preview(cast("Task", row)), _MAX_VALUE_CHARS)
     return truncate(value_text(row.value), _MAX_VALUE_CHARS)
 
 
 def _error(task: "Task", _now_ms: int) -> str:
     """Return the first line of the error. The rest is a traceback, which ``raftq get`` shows."""
-    return truncate(printable(task.err.partition("\n")[0]), _MAX_ERROR_CHARS)
+    return truncate(task.err.partition("\n")[0], _MAX_ERROR_CHARS)
 
 
 def _lease_left(doc: "Doc", now_ms: int) -> str:
@@ -253,7 +251,7 @@ GROUPS: Final = TableLayout(
     key="name",
     columns=(
         Column("queue", "JOB", _field("queue"), min_chars=16),
-        Column("name", "GROUP", lambda group, _now_ms: printable(group.name) or "(none)"),
+        Column("name", "GROUP", lambda group, _now_ms: group.name or "(none)"),
         _number_column("ready", "WAITING"),
         _number_column("running", "RUNNING"),
         Column("oldest_ready_at", "OLDEST WAIT", _oldest_ready_age, right=True),
@@ -275,10 +273,10 @@ WORKERS: Final = TableLayout(
     noun="worker",
     key="name",
     columns=(
-        Column("name", "WORKER", lambda worker, _now_ms: printable(place_of(worker.name))),
+        Column("name", "WORKER", lambda worker, _now_ms: place_of(worker.name)),
         Column("node", "NODE", _field("node")),
         Column("last_seen_at", "LAST SEEN", _last_seen, right=True),
-        Column("queues", "QUEUES", lambda worker, _now_ms: printable(" ".join(worker.queues))),
+        Column("queues", "QUEUES", lambda worker, _now_ms: " ".join(worker.queues)),
     ),
     document=document_of,
 )
@@ -287,7 +285,7 @@ FAILURES: Final = TableLayout(
     key="queue",
     columns=(
         # A task that will be retried has no origin, because it is still in its queue.
-        Column("origin", "QUEUE", lambda it, _: printable(it.origin or it.queue), min_chars=16),
+        Column("origin", "QUEUE", lambda it, _: it.origin or it.queue, min_chars=16),
         _number_column("tasks", "TASKS"),
         Column("first", "FIRST", _optional_time_field("first"), spare=True),
         Column("last", "LAST", _optional_time_field("last"), spare=True),

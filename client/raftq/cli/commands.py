@@ -231,9 +231,9 @@ class LazyGroup(click.Group):
         }
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the options before the subcommand."""
+        """Parse the options before the subcommand. A group that needs a subcommand prints its help without one."""
         _remember_raw_args(ctx, args)
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, ["--help"] if self.no_args_is_help and not args else args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of the subcommands in the order of the table."""

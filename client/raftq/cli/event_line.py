@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Final
 from raftq.cli.times import local_clock
 from raftq.wire.durations import format_duration
 from raftq.wire.names import is_done_queue, work_queue_of
-from raftq.wire.printable import printable
 from raftq.wire.worker_names import place_of
 
 if TYPE_CHECKING:
@@ -21,14 +20,13 @@ def event_text(event: "Event", *, for_people: bool, with_id: bool = True) -> str
     if not for_people:
         from raftq.wire.formats import encode
 
-        return printable(encode(event).decode())
+        return encode(event).decode()
     names = [work_queue_of(it) if is_done_queue(it) else it for it in (event.queue, event.to) if it]
-    queues = " → ".join(map(printable, dict.fromkeys(names)))
     parts = [local_clock(event.at), f"{event.kind:<{_KIND_CHARS}}"]
-    parts += [printable(event.id)] if event.id and with_id else []
-    parts.append(queues)
+    parts += [event.id] if event.id and with_id else []
+    parts.append(" → ".join(dict.fromkeys(names)))
     if event.by:
-        parts.append(f"by {printable(place_of(event.by))}")
+        parts.append(f"by {place_of(event.by)}")
     if event.waited_ms:
         parts.append(f"after {format_duration(event.waited_ms)}")
     if event.due - event.at > _DELAY_MAX_MS:
@@ -36,4 +34,4 @@ def event_text(event: "Event", *, for_people: bool, with_id: bool = True) -> str
     elif event.due:
         parts.append(f"due in {format_duration(max(0, event.due - event.at))}")
     line = "  ".join(parts)
-    return f"{line}: {printable(event.error)}" if event.error else line
+    return f"{line}: {event.error}" if event.error else line

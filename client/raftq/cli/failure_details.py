@@ -5,31 +5,20 @@ It shows an error, what the failed tasks have in common, and the command that re
 
 from collections.abc import Iterator
 from shlex import quote
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftq.cli.times import local_clock
 from raftq.wire.command_line import command_line
 from raftq.wire.durations import format_duration
-from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq.wire.diagnosis import FailureReply, SharedTrait
 
-_LABEL_CHARS: Final = 10
 
-
-def failure_details(explanation: "FailureReply", now_ms: int, group: str | None = None) -> str:
-    """Format the explanation of an error as labelled lines. ``now_ms`` is the cluster's time."""
-    return "\n".join(
-        f"{name if number == 0 else '':<{_LABEL_CHARS}}{printable(line)}"
-        for name, lines in _fields(explanation, now_ms, group)
-        for number, line in enumerate(lines)
-    )
-
-
-def _fields(
+def failure_details(
     explanation: "FailureReply", now_ms: int, group: str | None
 ) -> Iterator[tuple[str, list[str]]]:
+    """Yield the labels and lines that explain an error. ``now_ms`` is the cluster's time."""
     failure = explanation.failure
     yield "error", [failure.error or "(no message)"]
     yield "queue", [failure.origin]

@@ -1,13 +1,11 @@
 """Print the output of a job or workflow as it is emitted, for ``raftq get --follow``."""
 
-import click
-
 from raftq import Client, StreamEvent
 from raftq.cli.invocation import Invocation
 from raftq.cli.output import json_text
+from raftq.cli.terminal import echo
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.streams import StreamReader
-from raftq.wire.printable import printable
 
 _NOTES = {
     "retry": "{} runs again; disregard its earlier output",
@@ -29,12 +27,12 @@ def follow(invocation: Invocation, client: Client, id_: str) -> bool:
                     continue
                 steps_with_output.remove(event.step)
             if not invocation.printer.is_table:
-                click.echo(json_text(_document(event)))
+                echo(json_text(_document(event)))
             elif text := _text(event, is_in_line=is_in_line):
-                click.echo(text, nl=False)
+                echo(text, end="", keep="\n\t")
                 is_in_line = not text.endswith("\n")
             if note := invocation.printer.is_table and _note(event, id_):
-                invocation.say(printable(note))
+                invocation.say(note)
             if event.type == "end":
                 return event.state == "finished"
 
@@ -48,8 +46,8 @@ def _document(event: StreamEvent) -> object:
 def _text(event: StreamEvent, *, is_in_line: bool) -> str:
     """Strings are joined, because they are often the tokens of one text. Any other value gets a line."""
     if isinstance(event.value, str):
-        return printable(event.value, keep="\n\t")
-    line = f"{printable(json_text(event.value))}\n" if event.type == "chunk" else ""
+        return event.value
+    line = f"{json_text(event.value)}\n" if event.type == "chunk" else ""
     return "\n" * is_in_line + line
 
 

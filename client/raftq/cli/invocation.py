@@ -17,6 +17,8 @@ from click.core import ParameterSource
 
 from raftq.cli.error_messages import ERROR
 from raftq.cli.option_types import DURATION
+from raftq.cli.terminal import echo
+from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -136,7 +138,7 @@ class Invocation:
     def say(self, line: str) -> None:
         """Print a message on stderr, unless ``--quiet`` was given."""
         if not self.quiet:
-            click.echo(line, err=True)
+            echo(line, err=True)
 
     def say_done(self, subject: str, action: str) -> None:
         """Report an action, such as "3 tasks deleted". In a dry run, report that it would have happened."""
@@ -169,7 +171,7 @@ class Invocation:
             return
         if not sys.stdin.isatty():
             raise click.UsageError(f"{question} stdin is not a terminal; pass --yes.")
-        if not click.confirm(f"In {self.cluster_name()}: {question}", err=True):
+        if not click.confirm(printable(f"In {self.cluster_name()}: {question}"), err=True):
             self.say("nothing was changed")
             raise click.exceptions.Exit(ERROR)
 

@@ -19,7 +19,6 @@ from raftq.wire.jobs import (
     Outcome,
     RequeueRequest,
 )
-from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -83,7 +82,7 @@ class Tally:
 
     def _report(self, invocation: "Invocation", action: str) -> None:
         for detail in self._details:
-            invocation.say(printable(detail))
+            invocation.say(detail)
         if self._omitted:
             invocation.say(f"and so on for {self._omitted} more")
         count, requested = (

@@ -14,6 +14,7 @@ import click
 from raftq.cli import error_messages
 from raftq.cli.commands import SUBCOMMANDS, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.terminal import echo
 
 DEBUG_VARIABLE: Final = "RAFTQ_DEBUG"
 _EXAMPLES: Final = (
@@ -56,7 +57,7 @@ def run(action: Callable[[], object]) -> int:
     try:
         result = action()
     except click.exceptions.Abort:
-        click.echo("raftq: stopped", err=True)
+        echo("raftq: stopped", err=True)
         return error_messages.INTERRUPTED
     except KeyboardInterrupt:
         return error_messages.INTERRUPTED
@@ -71,13 +72,14 @@ def _report_usage_error(error: click.ClickException) -> int:
     if os.environ.get(DEBUG_VARIABLE) and error.__cause__ is not None:
         from traceback import format_exception
 
-        click.echo("".join(format_exception(error.__cause__)), err=True)
+        echo("".join(format_exception(error.__cause__)), err=True, keep="\n")
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftq"
-    click.echo(f"{path}: {error.format_message()}", err=True)
     # Some of our errors bring their own advice, such as BrokenModule.
     advice = getattr(error, "advice", f"{path} --help")
-    click.echo(f"  next: {advice}", err=True)
+    # Those, and click's lists of choices, have several lines and no text of a task.
+    keep = "\n\t" if hasattr(error, "advice") or isinstance(error, click.MissingParameter) else ""
+    echo(f"{path}: {error.format_message()}", f"  next: {advice}", err=True, keep=keep)
     return error.exit_code if isinstance(error, click.UsageError) else error_messages.USAGE
 
 
@@ -87,16 +89,15 @@ def _report_failure(error: Exception) -> int:
     if os.environ.get(DEBUG_VARIABLE):
         raise error
     if isinstance(error, RaftqError):
-        for line in error_messages.explain(error):
-            click.echo(line, err=True)
+        echo(*error_messages.explain(error), err=True)
         return error_messages.exit_code_of(error)
     # The usual cause: Python turns bytes of an argument that are not UTF-8 into characters that cannot be encoded.
     if isinstance(error, UnicodeEncodeError):
-        click.echo("raftq: an argument is not valid UTF-8", err=True)
+        echo("raftq: an argument is not valid UTF-8", err=True)
         return error_messages.USAGE
     if isinstance(error, OSError):  # such as a full disk: not a bug in raftq
         where = error.filename or "the output could not be written"  # the likeliest cause
-        click.echo(f"raftq: {where}: {error.strerror or error}", err=True)
+        echo(f"raftq: {where}: {error.strerror or error}", err=True)
         try:
             sys.stdout.flush()
         except OSError:
@@ -104,8 +105,8 @@ def _report_failure(error: Exception) -> int:
 
             discard_output()  # otherwise Python's flush at exit fails too, with the exit code 120
         return error_messages.ERROR
-    click.echo(f"raftq: {type(error).__name__}: {error}", err=True)
-    click.echo(f"  next: set {DEBUG_VARIABLE}=1 to see where, and please report it", err=True)
+    echo(f"raftq: {type(error).__name__}: {error}", err=True)
+    echo(f"  next: set {DEBUG_VARIABLE}=1 to see where, and please report it", err=True)
     return error_messages.ERROR
 
 
@@ -128,4 +129,4 @@ def root(ctx: click.Context) -> None:
     """
     ctx.ensure_object(Invocation)
     if ctx.invoked_subcommand is None:
-        click.echo(ctx.get_help())
+        echo(ctx.get_help(), keep="\n")

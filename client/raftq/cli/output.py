@@ -15,6 +15,7 @@ import click
 
 from raftq.cli.columns import Column, TableLayout
 from raftq.cli.documents import Document
+from raftq.cli.terminal import echo
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
@@ -68,20 +69,20 @@ class Printer:
         if self._quiet:
             return
         if total > len(rows):
-            click.echo(f"{len(rows)} of {total} {layout.noun}s; --limit N shows more", err=True)
+            echo(f"{len(rows)} of {total} {layout.noun}s; --limit N shows more", err=True)
         elif footer and self.is_table:
             plural = "" if len(rows) == 1 else "s"
-            click.echo(f"{len(rows)} {layout.noun}{plural}", err=True)
+            echo(f"{len(rows)} {layout.noun}{plural}", err=True)
 
     def report_omitted(self, headers: Sequence[str]) -> None:
         """Report on stderr which columns were dropped because the terminal is too narrow."""
         if headers and not self._quiet:
-            click.echo(f"no room for {', '.join(headers)}: -o wide shows all columns", err=True)
+            echo(f"no room for {', '.join(headers)}: -o wide shows all columns", err=True)
 
     def document(self, document: Document) -> None:
         """Print one JSON document: on one line for ``jsonl``, otherwise indented."""
         indent = None if self.fmt == "jsonl" else 2
-        click.echo(json_text(document, indent))
+        echo(json_text(document, indent), keep="\n")
 
     def _check_columns(self, layout: TableLayout) -> None:
         known = [column.name for column in layout.columns]
@@ -120,10 +121,7 @@ class Printer:
 
 
 def _write_table(printer: Printer, layout: TableLayout, rows: Sequence[Any], now_ms: int) -> None:
-    texts = {
-        column: [column.show(row, now_ms) for row in rows]
-        for column in printer.visible_columns(layout, rows, now_ms)
-    }
+    texts = cell_texts(printer.visible_columns(layout, rows, now_ms), rows, now_ms)
     max_width = _available_width()
     has_default_columns = printer.fmt == "table" and not printer.columns
     omitted = drop_spare_columns(texts, max_width) if has_default_columns else []
@@ -134,9 +132,13 @@ def _write_table(printer: Printer, layout: TableLayout, rows: Sequence[Any], now
     ]
     header, *lines = map((" " * _GAP).join, zip(*columns, strict=True))
     open_console(_UNLIMITED_WIDTH).out(header, style="bold", highlight=False)
-    for line in lines:
-        click.echo(line)
+    echo(*lines)
     printer.report_omitted(omitted)
+
+
+def cell_texts(columns: list[Column], rows: Sequence[Any], now_ms: int) -> dict[Column, list[str]]:
+    """Return the cells of each column. They are escaped here, because that changes their width."""
+    return {column: [printable(column.show(row, now_ms)) for row in rows] for column in columns}
 
 
 def _fitted(text: str, width: int, *, right: bool) -> str:
@@ -224,12 +226,11 @@ def _width_range(column: Column, texts: Sequence[str]) -> tuple[int, int]:
 
 
 def _write_json(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
-    click.echo(json_text(printer.documents(layout, rows), 2))
+    echo(json_text(printer.documents(layout, rows), 2), keep="\n")
 
 
 def _write_jsonl(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
-    for document in printer.documents(layout, rows):
-        click.echo(json_text(document))
+    echo(*map(json_text, printer.documents(layout, rows)))
 
 
 def _write_csv(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
@@ -242,18 +243,18 @@ def _write_csv(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_
 
 def _write_ids(_printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
     for row in rows:
-        click.echo(printable(str(getattr(row, layout.key))))
+        print(_cell(getattr(row, layout.key)).replace("\n", r"\n"), flush=True)
 
 
 def _cell(value: Any) -> str:
-    if isinstance(value, str):
-        return printable(value, keep="\n\t")
-    return "" if value is None else json_text(value)
+    """Format a value for a format that has no escapes. So only a terminal gets them."""
+    text = "" if value is None else value if isinstance(value, str) else json_text(value)
+    return printable(text) if sys.stdout.isatty() else text
 
 
 def json_text(value: Any, indent: int | None = None) -> str:
-    """Return JSON with control characters escaped, so that it is safe to show in a terminal."""
-    return printable(json.dumps(value, ensure_ascii=False, indent=indent), keep="\n")
+    """Return JSON in which text of all languages stays readable."""
+    return json.dumps(value, ensure_ascii=False, indent=indent)
 
 
 _WRITERS: Final[dict[str, Callable[[Printer, TableLayout, Sequence[Any], int], None]]] = {

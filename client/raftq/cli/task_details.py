@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftq.cli.columns import task_state
 from raftq.cli.times import local_clock
@@ -10,31 +10,22 @@ from raftq.jobs.job_state import PROGRESS, without_fields
 from raftq.model.tasks import has_lease
 from raftq.wire.durations import format_duration
 from raftq.wire.names import is_done_queue, work_queue_of
-from raftq.wire.printable import printable
 from raftq.wire.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from raftq import Task
     from raftq.wire.diagnosis import Reason
 
-_LABEL_CHARS: Final = 10
 _LINE_CHARS: Final = 100  # longer values are spread over several lines
 
 
-def task_details(task: "Task", reason: "Reason", now_ms: int) -> str:
-    """Return the description of a task. ``reason`` says why it is not running; ``now_ms`` is the cluster's time."""
-    return "\n".join(
-        f"{label:<{_LABEL_CHARS}}{text}".rstrip() for label, text in _fields(task, reason, now_ms)
-    )
-
-
-def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
-    """Yield the label and the text of each field."""
+def task_details(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
+    """Yield the label and text of each field. ``reason`` says why the task is not running; ``now_ms`` is the log time."""
     header = task.job_header
     yield "id", f"{task.id}, version {task.version}"
-    yield "queue", printable(work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue)
+    yield "queue", work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue
     if task.key:
-        yield "key", printable(task.key) + (", which a later task has now" if task.replaced else "")
+        yield "key", task.key + (", which a later task has now" if task.replaced else "")
     yield from _optional_fields(task)
     if is_done_queue(task.queue):
         yield from _ended_job_fields(task)
@@ -43,43 +34,38 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     else:
         yield from _state_fields(task, reason, now_ms)
     if task.claimant and task.claims:
-        yield "claimant", printable(task.claimant)
+        yield "claimant", task.claimant
     if task.origin:
-        yield "failed in", printable(task.origin)
+        yield "failed in", task.origin
     yield "attempts", str(task.attempt)
     yield "claims", str(task.claims)
     if task.expired_leases:
         yield "leases", f"{task.expired_leases} expired in a row"
-    yield from _progress_fields(header)
+    if (progress := header.get(PROGRESS)) is not None:
+        yield "progress", _format_value(progress)
     yield "created", f"{local_clock(task.created)}, {format_duration(now_ms - task.created)} ago"
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
-    for name, text in task.headers.items():
-        yield "header", printable(f"{name}: {text}")
+    yield from (("header", f"{name}: {text}") for name, text in task.headers.items())
     if rest := without_fields(header, PROGRESS):  # which has its own line
-        yield "job", _indent(_format_value(rest))
-    yield "value", _indent(_format_value(task.value))
+        yield "job", _format_value(rest)
+    yield "value", _format_value(task.value)
     if task.err:
-        yield "error", _indent(task.err)
+        yield "error", task.err
 
 
 def _optional_fields(task: "Task") -> Iterator[tuple[str, str]]:
     fields = {"group": task.group, "priority": str(task.priority or ""), "parent": task.parent}
     if task.scheduled_at is not None:
         fields["schedule"] = f"{task.schedule or 'in code'}, due {local_clock(task.scheduled_at)}"
-    yield from ((label, printable(text)) for label, text in fields.items() if text)
+    yield from ((label, text) for label, text in fields.items() if text)
 
 
 def _ended_job_fields(task: "Task") -> Iterator[tuple[str, str]]:
     yield "state", f"{task.state}, kept until {local_clock(task.at)}"
     if task.cancelled:
-        yield "reason", printable(task.cancelled)
+        yield "reason", task.cancelled
     if "value" in (result := task.result):
-        yield "result", _indent(_format_value(result["value"]))
-
-
-def _progress_fields(header: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    if (progress := header.get(PROGRESS)) is not None:
-        yield "progress", _indent(_format_value(progress))
+        yield "result", _format_value(result["value"])
 
 
 def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
@@ -90,10 +76,10 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     if reason.code == "failed":
         state = "failed"
     elif is_blocked_or_ready or is_in_progress or reason.code == "snoozed":
-        state = f"{state if is_blocked_or_ready else task.state}: {printable(reason.text)}"
+        state = f"{state if is_blocked_or_ready else task.state}: {reason.text}"
     yield "state", state
     if reason.do:
-        yield "next", printable(reason.do)
+        yield "next", reason.do
     # A task that is blocked, or was ever claimed, has no deadline.
     if task.expires_ms and not (task.claims or task.after):
         yield "expires", local_clock(task.at + task.expires_ms)
@@ -109,9 +95,3 @@ def _format_value(value: object) -> str:
         return f"({size_bytes:,} bytes) {text[:_LINE_CHARS]}…"
     is_one_line = isinstance(value, bytes) or len(text) <= _LINE_CHARS
     return text if is_one_line else json.dumps(value, ensure_ascii=False, indent=2)
-
-
-def _indent(text: str) -> str:
-    """Indent all lines but the first, and write control characters as escapes."""
-    lines = [printable(line) for line in text.splitlines()]
-    return "\n".join([*lines[:1], *((" " * _LABEL_CHARS + line).rstrip() for line in lines[1:])])

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 from raftq.cli.output import json_text
 from raftq.cli.times import local_clock
 from raftq.wire.durations import format_duration
-from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq.wire import history
@@ -27,7 +26,7 @@ def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
     lines += [(wait.started, 2, _wait_line(wait, workflow)) for wait in workflow.signal_waits]
     lines += [(it.at, 0, _signal_line(it)) for it in workflow.signals]
     for at, _, text in sorted(lines, key=lambda line: line[:2]):
-        yield printable(f"{local_clock(at)} {text}")
+        yield f"{local_clock(at)} {text}"
     if workflow.truncated:
         yield "the rest of the journal cannot be shown"
 
@@ -145,4 +144,4 @@ def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
         for run in runs[:_MAX_NAMED]
     )
     more = f" and {sum(map(len, runs[_MAX_NAMED:]))} more" if len(runs) > _MAX_NAMED else ""
-    return printable(f"these steps run again: {names}{more}")
+    return f"these steps run again: {names}{more}"

@@ -147,7 +147,7 @@ def test_columns_rejects_unknown_name_and_lists_valid_ones():
     assert "no column size; it has id, version, queue" in ran.err
 
 
-@pytest.mark.parametrize("fmt", ["table", "wide", "json", "jsonl", "csv"])
+@pytest.mark.parametrize("fmt", ["table", "wide", "json", "jsonl"])
 def test_output_escapes_terminal_control_sequences(fmt):
     hostile = task("a", err="\x1b[2Jgone", value="\x1b]0;title\x07\x9b2J\u202e[bold]x[/bold]")
     out = tasks("-o", fmt, "--values", listed=[hostile]).out

@@ -413,7 +413,7 @@ def test_attempt_lines_breaks_log_only_at_newlines() -> None:
     """A TypeScript worker indents a message only after these."""
     attempt = Attempt(number=1, outcome="finished", ended=1, log="a\rb\u2028c\nd")
     _, *lines = attempt_lines([attempt])
-    assert [it.strip() for it in lines] == [r"a\rb\u2028c", "d"]
+    assert [it.strip() for it in lines] == ["a\rb\u2028c", "d"]
 
 
 def test_get_and_history_show_logs_of_retrying_job(app, jobs) -> None:

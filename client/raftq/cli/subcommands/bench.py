@@ -12,6 +12,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options, output_option
 from raftq.cli.option_types import DURATION
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq import AsyncClient
@@ -80,11 +81,11 @@ def command(invocation: Invocation, in_flight: int, length_s: float, size: int, 
     if not printer.is_table:
         printer.document(result._asdict())
         return
-    click.echo(
-        f"{result.cycles_per_s:,.0f} cycles/s with {in_flight} in flight\n"
-        f"a cycle (put, claim, done) takes p50 {result.p50_ms:.2f} ms, p99 {result.p99_ms:.2f} ms\n"
+    echo(
+        f"{result.cycles_per_s:,.0f} cycles/s with {in_flight} in flight",
+        f"a cycle (put, claim, done) takes p50 {result.p50_ms:.2f} ms, p99 {result.p99_ms:.2f} ms",
         f"{result.cycles:,} cycles in {result.seconds:.1f} s, values of {size} bytes,"
-        f" durability {result.durability}"
+        f" durability {result.durability}",
     )
 
 

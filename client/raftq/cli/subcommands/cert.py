@@ -9,6 +9,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, quiet_option
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq.cli.certificates import Pair
@@ -31,13 +32,9 @@ class _Node(NamedTuple):
     cls=LazyGroup,
     sections=_SUBCOMMANDS,
     examples=("raftq cert dev n1 n2 n3", "raftq cert dev --help"),
-    invoke_without_command=True,
 )
-@click.pass_context
-def command(ctx: click.Context) -> None:
+def command() -> None:
     """Create certificates."""
-    if ctx.invoked_subcommand is None:
-        click.echo(ctx.get_help())
 
 
 @click.command(
@@ -105,7 +102,7 @@ def dev(
     client_names = list(clients) or ["client"]
     _check_names([node.name for node in nodes] + client_names)
     for path in _create_certificates(Path(out), nodes, client_names, days):
-        click.echo(path)
+        echo(str(path))
     subjects = [f"node {node.name}" for node in nodes] + [f"client {name}" for name in client_names]
     invocation.say(f"certificates of {', '.join(subjects)}, valid for {days} days")
 

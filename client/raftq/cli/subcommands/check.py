@@ -21,6 +21,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.option_types import DURATION
+from raftq.cli.terminal import echo
 from raftq.errors import RaftqError, UntrustedCertificate
 from raftq.wire.durations import format_duration
 from raftq.wire.names import role_of
@@ -153,7 +154,8 @@ def command(
     except Exception as error:  # noqa: BLE001 - the monitoring system always needs a status line
         # Only a RaftqError says something about the cluster.
         severity = CRITICAL if isinstance(error, RaftqError) else UNKNOWN
-        report = Report([Finding(severity, str(error))])
+        message, *details = str(error).split("\n")
+        report = Report([Finding(severity, message, details=tuple(map(str.strip, details)))])
     return _print_report(report)
 
 
@@ -165,23 +167,26 @@ def _print_report(report: Report) -> int:
     # The sort is stable, so the node's order of urgency remains.
     worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:MAX_FINDINGS]
     if not worst:
-        click.echo(f"OK: {report.summary}")
+        echo(f"OK: {report.summary}")
         return OK
     if len(worst) == 1:
-        click.echo(_block(worst[0]))
+        echo(*_block(worst[0]))
         return worst[0].severity
     first, unlisted = worst[0], len(unique) - len(worst)
-    click.echo(f"{_STATUS_NAMES[first.severity]}: {len(unique)} problems. Worst: {first.message}")
+    echo(f"{_STATUS_NAMES[first.severity]}: {len(unique)} problems. Worst: {first.message}")
     for finding in worst:
-        click.echo(f"\n{_block(finding)}")
+        echo("", *_block(finding))
     if unlisted:
-        click.echo(f"\nand {unlisted} more")
+        echo("", f"and {unlisted} more")
     return first.severity
 
 
-def _block(finding: Finding) -> str:
-    lines = [f"{_STATUS_NAMES[finding.severity]}: {finding.message}", *finding.details]
-    return "\n  ".join([*lines, f"next: {finding.next_step}"] if finding.next_step else lines)
+def _block(finding: Finding) -> Iterator[str]:
+    yield f"{_STATUS_NAMES[finding.severity]}: {finding.message}"
+    for text in finding.details:  # a task's error must not pass for our advice
+        yield f"  {text!r}" if text.lstrip().lower().startswith("next:") else f"  {text}"
+    if finding.next_step:
+        yield f"  next: {finding.next_step}"
 
 
 def _check_with_fallback(

@@ -7,6 +7,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.error_messages import OK, UNAVAILABLE
 from raftq.cli.invocation import Invocation, connection_options, output_option, table_options
+from raftq.cli.terminal import echo
 
 _SUBCOMMANDS: Final = {
     "Commands": {
@@ -93,6 +94,6 @@ def time(invocation: Invocation) -> None:
     with invocation.client() as client:
         now_ms = client.time()
     if printer.is_table:
-        click.echo(rfc3339(now_ms))
+        echo(rfc3339(now_ms))
     else:
         printer.document({"now": rfc3339(now_ms), "now_ms": now_ms})

@@ -4,6 +4,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from raftq.cli.commands import Subcommand
+from raftq.cli.terminal import echo
 
 
 @click.command(
@@ -18,4 +19,4 @@ def command(ctx: click.Context, shell: str) -> None:
     completion = get_completion_class(shell)
     assert completion is not None
     root = ctx.find_root().command
-    click.echo(completion(root, {}, "raftq", "_RAFTQ_COMPLETE").source())
+    echo(completion(root, {}, "raftq", "_RAFTQ_COMPLETE").source(), keep="\n\t")

@@ -1,5 +1,7 @@
 """``raftq export``: write all tasks, docs and settings to one file."""
 
+import sys
+
 import click
 
 from raftq.cli.commands import Subcommand
@@ -42,6 +44,8 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
     )
     from raftq.client import backup
 
+    if path == STDIO and sys.stdout.isatty():
+        raise click.UsageError("An export is binary: redirect stdout, or name a file.")
     credentials, addresses = resolve_nodes(invocation, is_one_node=stale)
     with os_errors_as_bad_file(path), opened_for_writing(path, force=force) as write:
         sections = asyncio.run(backup.export(addresses, credentials, write, stale=stale))

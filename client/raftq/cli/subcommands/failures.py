@@ -10,7 +10,7 @@ from raftq.cli.error_messages import NOTHING, OK
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import filter_options
 from raftq.cli.suggestions import warn_if_unknown_path
-from raftq.wire.printable import printable
+from raftq.cli.terminal import echo, labelled
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -110,7 +110,8 @@ def _print_explanation(
         invocation.say(f"no task{of_queue} has failed{with_error}")
         return NOTHING
     if invocation.printer.is_table:
-        click.echo(failure_details(explanation, client.time(), group))
+        for label, lines in failure_details(explanation, client.time(), group):
+            echo(*labelled(label, lines))
     else:
         invocation.printer.document(document_of(explanation))
     return OK
@@ -127,7 +128,7 @@ def _report_retrying(invocation: Invocation, client: "Client", selection: _Selec
         hint += ["--group", group] if group else []
         invocation.say(f"{subject} an error and will be retried: {shlex.join(filter(None, hint))}")
         error = most_frequent.error or "(no message)"
-        invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
+        invocation.say(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}")
 
 
 def _explain(client: "Client", selection: _Selection, *, retrying: bool) -> "FailureReply | None":

@@ -8,6 +8,7 @@ from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import ERROR, NOTHING, OK
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
 from raftq.cli.job_search import filter_options, find_jobs, given, not_empty
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -62,7 +63,7 @@ def command(
             invocation.say("dry run, nothing was changed")
         else:
             invocation.confirm(f"Fork {name}?")
-            click.echo(client.fork_workflow(name, step))
+            echo(client.fork_workflow(name, step))
         return OK
 
 
@@ -71,7 +72,6 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
     from raftq.client.sync_client import bridge_of
     from raftq.wire.journal.forks import Standing, later_signals, lost_answers, rows_of
     from raftq.wire.journal.signals import may_be_awaited
-    from raftq.wire.printable import printable
     from raftq.workflows.journal import read_journal
 
     workflow = next(iter(client.workflows(id=id_)), None)
@@ -96,13 +96,12 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
         "send these signals again:": ", ".join(later_signals(entries, step, standing)[1]),
         "these signals stay dropped:": ", ".join(dropped),
     }
-    return printable("; ".join([text, *(f"{note} {it}" for note, it in notes.items() if it)]))
+    return "; ".join([text, *(f"{note} {it}" for note, it in notes.items() if it)])
 
 
 def _fork_all(invocation: Invocation, client: "Client", ids: list[str], step: int | None) -> int:
     """Fork each workflow on its own, so that one refusal stops no other."""
     from raftq.errors import InvalidRequest, NotFound
-    from raftq.wire.printable import printable
 
     if ids:
         invocation.say(f"for example, in {ids[0]}, {_repeated(client, ids[0], step)}")
@@ -113,11 +112,11 @@ def _fork_all(invocation: Invocation, client: "Client", ids: list[str], step: in
         try:
             fork = client.fork_workflow(id_, step, dry_run=invocation.dry_run)
         except (InvalidRequest, NotFound) as error:
-            invocation.say(printable(f"{id_} is skipped: {error}"))
+            invocation.say(f"{id_} is skipped: {error}")
             continue
         count += 1
         if fork:
-            click.echo(fork)
+            echo(fork)
     invocation.say_done(_workflows(count), "forked")
     return ERROR if count < len(ids) else OK if ids else NOTHING
 

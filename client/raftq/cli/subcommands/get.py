@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from raftq.cli.columns import TASKS, task_state, value_text
 from raftq.cli.commands import Subcommand
 from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, table_options
-from raftq.cli.output import json_text
+from raftq.cli.terminal import echo, labelled, paragraphs
 from raftq.wire.command_line import command_line
-from raftq.wire.printable import printable
 from raftq.wire.sizes import ANY_VALUE_BYTES, LARGE_BYTES
 
 if TYPE_CHECKING:
@@ -78,7 +78,6 @@ def command(
 
     The exit code is 4 if one of them does not exist, except with --history.
     """
-    from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
 
     _check_options(ids, value=value_only, history=history, follow=follow, step=step is not None)
@@ -94,7 +93,7 @@ def command(
         if history:
             for id_ in ids:
                 for event in client.task_events(id_).events:
-                    click.echo(event_text(event, for_people=printer.is_table))
+                    echo(event_text(event, for_people=printer.is_table))
             return
         is_details = (
             printer.fmt == "table" and not printer.columns
@@ -110,7 +109,7 @@ def command(
                 _write_value(task.value)
         elif is_details:
             now_ms = client.time()
-            click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
+            echo(*paragraphs(_describe(client, task, now_ms) for task in tasks))
         else:
             printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
 
@@ -144,10 +143,10 @@ def _id_with_key(client: "Client", key: str) -> str:
     if len(found) > 1:
         command = command_line("raftq get", min(found), options=options)
         raise click.UsageError(
-            f"Several functions have this key: {printable(', '.join(found))}. Name one: {printable(command)}"
+            f"Several functions have this key: {', '.join(found)}. Name one: {command}"
         )
     if not found and len(counts) > MAX_QUEUES_SEARCHED:
-        click.echo(
+        echo(
             f"only {MAX_QUEUES_SEARCHED} queues were searched for a key; name one: raftq get QUEUE {options}",
             err=True,
         )
@@ -175,33 +174,34 @@ def _follow(invocation: Invocation, id_: str) -> None:
         raise click.exceptions.Exit(1)
 
 
-def _describe(client: "Client", task: "Task", now_ms: int) -> str:
-    """Return a task's fields, the tasks that it waits for, the tasks that wait for it, and its latest events."""
+def _describe(client: "Client", task: "Task", now_ms: int) -> Iterator[str]:
+    """Yield a task's fields, the tasks that it waits for, the tasks that wait for it, and its latest events."""
     from raftq.cli.task_details import task_details
 
     found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
-    return (
-        task_details(task, _reason(client, task.id), now_ms)
-        + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
-        + _timeline(task, found)
-        + _dependents(client, task.id)
-        # A workflow is claimed and released for each of its waits, which its timeline shows better.
-        + ("" if task.kind == "workflow" and task.claims else _history(client, task.id))
-        + _logs(client, task, found)
-    )
+    for label, text in task_details(task, _reason(client, task.id), now_ms):
+        yield from labelled(label, text.removesuffix("\n").split("\n"))
+    yield from labelled("waits for", _dependency_lines(client, task, now_ms))
+    for workflow in found:
+        yield from _timeline(task, workflow)
+    yield from _dependents(client, task.id)
+    # A workflow is claimed and released for each of its waits, which its timeline shows better.
+    if not (task.kind == "workflow" and task.claims):
+        yield from _history(client, task.id)
+    yield from _logs(client, task, found)
 
 
-def _logs(client: "Client", task: "Task", found: "list[WorkflowReport]") -> str:
+def _logs(client: "Client", task: "Task", found: "list[WorkflowReport]") -> list[str]:
     """Return the attempts that have log lines. If a job has failed without any, say why."""
     from raftq.cli.attempt_lines import attempt_lines
     from raftq.errors import RaftqError
 
     if not task.version:  # it has never run
-        return ""
+        return []
     try:
         page = client.search_history(id=task.id, limit=1)
     except RaftqError as error:
-        return _labelled("logs", [printable(f"the job history cannot be read: {error}")])
+        return labelled("logs", [f"the job history cannot be read: {error}"])
     attempts = [*(page.records[0].attempts if page.records else ()), *page.attempts]
     attempts = [
         it for it in attempts if it.ended >= task.created
@@ -211,24 +211,21 @@ def _logs(client: "Client", task: "Task", found: "list[WorkflowReport]") -> str:
         why = _LOGS_ADVICE if attempts else "the job history has no attempt"
         steps = [step for workflow in found for step in workflow.steps]
         if failed := [it.child for it in steps if it.child and it.state == "failed"]:
-            why = f"its failed child has its own log: {printable(command_line('raftq get', failed[-1]))}"
-        return _labelled("logs", [f"none: {why}"])
-    return "".join(f"\n{line}" for line in attempt_lines(logged))
+            why = f"its failed child has its own log: {command_line('raftq get', failed[-1])}"
+        return labelled("logs", [f"none: {why}"])
+    return list(attempt_lines(logged))
 
 
-def _timeline(task: "Task", found: "list[WorkflowReport]") -> str:
-    """Return the lines with a workflow's successor, steps and signals; "" for any other task."""
+def _timeline(task: "Task", workflow: "WorkflowReport") -> Iterator[str]:
+    """Yield the lines with a workflow's successor, steps and signals."""
     from raftq.cli.workflow_details import timeline_lines
     from raftq.wire.journal.forks import fork_command
 
-    step = next((it.fork_step for it in found if it.fork_needs_step), 0)
-    fork = printable(fork_command(task.id, step))
-    return "".join(
-        _labelled("successor", [printable(workflow.successor)] if workflow.successor else [])
-        + _labelled("timeline", list(timeline_lines(workflow)))
-        + _labelled("again", [fork] if workflow.fork_step and task.cancelled else [])
-        for workflow in found
-    )
+    yield from labelled("successor", [workflow.successor] if workflow.successor else [])
+    yield from labelled("timeline", timeline_lines(workflow))
+    if workflow.fork_step and task.cancelled:
+        step = workflow.fork_step if workflow.fork_needs_step else 0
+        yield from labelled("again", [fork_command(task.id, step)])
 
 
 def _print_step(invocation: Invocation, client: "Client", id_: str, number: int) -> None:
@@ -240,10 +237,8 @@ def _print_step(invocation: Invocation, client: "Client", id_: str, number: int)
     if number > len(steps):
         raise click.UsageError(f"{id_} has no step {number}: it has {len(steps) or 'none'}.")
     if invocation.printer.is_table:
-        fields = step_details(steps[number - 1])
-        click.echo(
-            "".join(_labelled(name, list(map(printable, it))) for name, it in fields).lstrip()
-        )
+        for label, lines in step_details(steps[number - 1]):
+            echo(*labelled(label, lines))
     else:
         invocation.printer.document(to_builtins(steps[number - 1]))
 
@@ -261,7 +256,6 @@ def _reason(client: "Client", id_: str) -> "Reason":
 
 def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 0) -> Iterator[str]:
     """Yield the lines of a tree of the tasks that ``task`` waits for, directly or indirectly."""
-    from raftq.cli.columns import task_state
     from raftq.wire.names import work_queue_of
 
     if not task.after or level == DEPENDENCY_LEVELS:
@@ -271,21 +265,21 @@ def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 
     )
     for other in shown:
         state = task_state(other, now_ms)
-        yield "  " * level + printable(f"{other.id}  {work_queue_of(other.queue)}  {state}")
+        yield "  " * level + f"{other.id}  {work_queue_of(other.queue)}  {state}"
         yield from _dependency_lines(client, other, now_ms, level + 1)
     if more := len(task.after) - len(shown):
         yield "  " * level + f"{more} not shown"
 
 
-def _dependents(client: "Client", id_: str) -> str:
-    """Return the line that lists the tasks which wait for this task, or "" if there are none."""
+def _dependents(client: "Client", id_: str) -> list[str]:
+    """Return the line that lists the tasks which wait for this task, if there are any."""
     page = client.page(after=id_, limit=DEPENDENTS_SHOWN, omit_values=True)
     ids = ", ".join(task.id for task in page.tasks)
     more = f" and others: raftq task list --after {id_}" if page.next else ""
-    return _labelled("blocks", [ids + more]) if ids else ""
+    return labelled("blocks", [ids + more]) if ids else []
 
 
-def _history(client: "Client", id_: str) -> str:
+def _history(client: "Client", id_: str) -> list[str]:
     """Return the lines with the latest events of a task."""
     events: list[Event] = []
     # Keep only the last of consecutive "changed" and "renewed" events, because a running job emits many of them when it
@@ -295,16 +289,11 @@ def _history(client: "Client", id_: str) -> str:
             events.pop()
         events.append(event)
     lines = [event_text(event, for_people=True, with_id=False) for event in events[-EVENTS_SHOWN:]]
-    return _labelled("history", lines)
-
-
-def _labelled(name: str, lines: list[str]) -> str:
-    """Return ``lines``, each preceded by a newline and indented, with ``name`` as the label of the first."""
-    return "".join(f"\n{'' if number else name:<10}{line}" for number, line in enumerate(lines))
+    return labelled("history", lines)
 
 
 def _write_value(value: object) -> None:
-    if isinstance(value, bytes):
+    if isinstance(value, bytes) and not sys.stdout.isatty():
         sys.stdout.buffer.write(value)
     else:
-        click.echo(json_text(value))
+        echo(value_text(value))

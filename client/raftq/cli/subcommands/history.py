@@ -19,9 +19,9 @@ from raftq.cli.job_search import FINAL_STATES, filter_options, given, not_empty
 from raftq.cli.option_types import PAST_MOMENT
 from raftq.cli.progress import Progress
 from raftq.cli.suggestions import warn_if_unknown_path
+from raftq.cli.terminal import echo, labelled, paragraphs
 from raftq.cli.times import local_clock
 from raftq.cli.workflow_details import signal_summary
-from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,17 +45,17 @@ def _last(record: "HistoryRecord") -> "Attempt | None":
 def _outcome(record: "HistoryRecord") -> str:
     """Return the first line of a record's error, or its result, or who cancelled it."""
     if record.error:
-        return printable(record.error.partition("\n")[0])
+        return record.error.partition("\n")[0]
     if record.result_omitted:
-        return printable(f"(omitted: {record.result_omitted})")
+        return f"(omitted: {record.result_omitted})"
     if record.state == "cancelled":
-        return printable(", ".join(filter(None, [record.reason, record.by and f"by {record.by}"])))
+        return ", ".join(filter(None, [record.reason, record.by and f"by {record.by}"]))
     return "" if record.result is None else value_text(record.result)
 
 
 def _column(name: str, text_of: Any, **options: Any) -> Column:
     def show(record: "HistoryRecord", _now_ms: int) -> str:
-        return truncate(printable(str(text_of(record) or "")), _MAX_CELL_CHARS)
+        return truncate(str(text_of(record) or ""), _MAX_CELL_CHARS)
 
     return Column(name, name.upper(), show, **options)
 
@@ -65,8 +65,8 @@ _RECORDS: Final = TableLayout(
     "id",
     (
         _column("ended", lambda it: local_clock(it.ended)),
-        Column("id", "ID", lambda it, _now_ms: printable(it.id)),
-        Column("queue", "QUEUE", lambda it, _now_ms: printable(it.queue)),
+        Column("id", "ID", lambda it, _now_ms: it.id),
+        Column("queue", "QUEUE", lambda it, _now_ms: it.queue),
         _column("key", lambda it: it.key, only_if_any=True, min_chars=12),
         _column("group", lambda it: it.group, only_if_any=True, min_chars=8),
         _column("state", lambda it: it.state),
@@ -150,8 +150,7 @@ def command(
                 f"the history has no record of {id_}; if it has not ended: raftq get {id_}"
             )
         if is_details:
-            blocks = [attempt_lines(page.attempts), *map(_details, page.records)]
-            click.echo("\n\n".join(filter(None, map("\n".join, blocks))))
+            echo(*paragraphs([attempt_lines(page.attempts), *map(_details, page.records)]))
         else:
             invocation.printer.rows(_RECORDS, page.records)
         say_what_is_missing(invocation, page)
@@ -237,7 +236,7 @@ def _details(record: "HistoryRecord") -> "Iterator[str]":
     }
     for name, text in fields.items():
         if text:
-            yield f"{name:<10}{printable(text, keep=chr(10))}".replace("\n", "\n" + " " * 10)
+            yield from labelled(name, text.split("\n"))
     for step in record.steps:
         took = span_text(step.started, step.ended) if step.ended else ""
         tries = f"{step.attempts} attempts" if step.attempts > 1 else ""
@@ -263,4 +262,4 @@ def _details(record: "HistoryRecord") -> "Iterator[str]":
 
 
 def _line(label: str, *parts: str) -> str:
-    return printable(f"{label:<10}{'  '.join(filter(None, parts))}")
+    return f"{label:<10}{'  '.join(filter(None, parts))}"

@@ -15,6 +15,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import ERROR, OK
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, table_options
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -136,7 +137,7 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
     with client_for_apps(apps, invocation) as client:
         status = _import(invocation, tasks, not_imported=not_imported, client=client)
     for feature, count in lost_features.most_common():
-        click.echo(f"{count} imported without {feature}", err=True)
+        echo(f"{count} imported without {feature}", err=True)
     return status
 
 
@@ -213,5 +214,5 @@ def _import(
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")
     for reason, count in not_imported.most_common():
-        click.echo(f"{count} not imported: {reason}", err=True)
+        echo(f"{count} not imported: {reason}", err=True)
     return ERROR if not_imported else OK

@@ -18,6 +18,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.job_search import find_jobs
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq import Change, Task
@@ -131,8 +132,8 @@ def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     with invocation.client() as client:
         jobs = sorted(find_jobs(invocation, client, path=prefix), key=lambda job: job.at)
     for row in (HEADERS, *(_row(job, prefix) for job in jobs)):
-        click.echo(ROW_FORMAT.format(*row))
-    click.echo(f"{len(jobs)} entries.")
+        echo(ROW_FORMAT.format(*row))
+    echo(f"{len(jobs)} entries.")
 
 
 @click.command(

@@ -16,6 +16,7 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION, MOMENT
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq.model.tasks import Insert
@@ -167,9 +168,9 @@ def _print_resume_hint(
         args = [arg.replace(f"://{token}@", "://***@") for arg in args]
     if key:
         args += ["--idempotency-key", key]
-    click.echo(
+    echo(
         f"Tasks stored: {count}, from the lines up to {last_line}."
-        " Leave these lines out when you run the command again:\n"
+        " Leave these lines out when you run the command again:",
         f"  tail -n +{last_line + 1} FILE | {join(['raftq', 'task', 'put', queue, '--lines', *args])}",
         err=True,
     )

@@ -13,6 +13,7 @@ from raftq.cli.invocation import (
 )
 from raftq.cli.option_types import DURATION
 from raftq.cli.targets import TARGET_HELP
+from raftq.cli.terminal import echo
 
 
 @click.command(
@@ -51,16 +52,14 @@ def command(invocation: Invocation, args: tuple[str, ...], lease: float) -> int:
         report_rows(invocation, client, result.renewed, "renewed")
         for lost in result.lost:
             reason = _LOSS_REASONS.get(lost.reason, lost.reason)
-            click.echo(f"raftq: {lost.id} is lost: {reason}", err=True)
+            echo(f"raftq: {lost.id} is lost: {reason}", err=True)
         cancelled = [task.id for task in result.renewed if task.cancelled]
         for id_ in cancelled:
-            click.echo(f"raftq: {id_} is cancelled: stop its work, and release it", err=True)
+            echo(f"raftq: {id_} is cancelled: stop its work, and release it", err=True)
         answered = {task.id for task in result.renewed} | {lost.id for lost in result.lost}
         left_out = [target.id for target in targets if target.id not in answered]
         for id_ in left_out:
-            click.echo(
-                f"raftq: {id_} was not renewed: its shard refused or is unavailable", err=True
-            )
+            echo(f"raftq: {id_} was not renewed: its shard refused or is unavailable", err=True)
         if result.lost or cancelled:
             return CONFLICT
         return ERROR if left_out else OK

@@ -4,6 +4,7 @@ import click
 
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options, mutation_options, yes_option
+from raftq.cli.terminal import echo
 
 
 @click.command("rerun", cls=Subcommand, examples=("raftq rerun 4x2k9f01",))
@@ -27,6 +28,6 @@ def command(invocation: Invocation, id_: str) -> None:
                 invocation.confirm(f"Rerun {id_} from step 1?")
         key = invocation.idempotency_key
         if new_id := client.rerun(id_, dry_run=invocation.dry_run, idempotency_key=key):
-            click.echo(new_id)
+            echo(new_id)
         else:
             invocation.say(f"dry run, nothing was changed: would rerun {id_}")

@@ -18,6 +18,7 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION, MOMENT
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq import Client, ScheduleInfo
@@ -203,7 +204,6 @@ def get(invocation: Invocation, job: str, name: str) -> None:
     from raftq.cli import columns
     from raftq.cli.documents import schedule_document, task_document
     from raftq.cli.times import clock_in_zone, rfc3339
-    from raftq.wire.printable import printable
 
     with invocation.client() as client:
         schedule = client.schedule(job, name)
@@ -221,7 +221,7 @@ def get(invocation: Invocation, job: str, name: str) -> None:
         for time_ms in schedule.next_times:
             invocation.say(f"runs at {clock_in_zone(time_ms, schedule.timezone)}")
         for run in schedule.runs:
-            invocation.say(f"the run {printable(run.id)} is {run.state}")
+            invocation.say(f"the run {run.id} is {run.state}")
 
 
 @click.command("trigger", cls=Subcommand, examples=("raftq schedules trigger /shop/report",))
@@ -238,7 +238,7 @@ def trigger(invocation: Invocation, job: str, name: str) -> None:
     """
     with invocation.client() as client:
         if id_ := client.trigger_schedule(job, name, dry_run=invocation.dry_run):
-            click.echo(id_)
+            echo(id_)
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")
 

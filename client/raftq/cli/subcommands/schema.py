@@ -7,6 +7,7 @@ from contextlib import redirect_stdout
 import click
 
 from raftq.cli.commands import Subcommand
+from raftq.cli.terminal import echo
 from raftq.cli.user_code import load_apps
 
 
@@ -26,5 +27,5 @@ def command(modules: tuple[str, ...]) -> None:
     schemas = Schemas()
     schema = schemas.of_functions("".join(filter(str.isalnum, modules[0].title())), functions)
     for warning in schemas.warnings:
-        click.echo(f"warning: {warning}", err=True)
-    click.echo(json.dumps(schema, indent=2))
+        echo(f"warning: {warning}", err=True)
+    echo(json.dumps(schema, indent=2), keep="\n")

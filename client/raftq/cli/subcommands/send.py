@@ -8,8 +8,8 @@ from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import CONFLICT, ERROR, NOTHING, OK, OUTCOME_UNKNOWN
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.option_types import DURATION
+from raftq.cli.terminal import echo
 from raftq.wire.command_line import command_line
-from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -87,7 +87,7 @@ def command(
     if reply.started:
         invocation.say(f"started {reply.id}")
     if awaited and name not in awaited and reply.accepted and (reply.state or "unread") == "unread":
-        invocation.say(f"the workflow is waiting for {printable(' or '.join(awaited))}")
+        invocation.say(f"the workflow is waiting for {' or '.join(awaited)}")
     return _report(reply)
 
 
@@ -95,7 +95,7 @@ def _report(reply: "DeliveryReply") -> int:
     from raftq.cli.output import json_text
 
     state = reply.state or ("sent" if reply.accepted else "dropped")
-    why = f": {printable(reply.reason)}" if reply.reason else ""
+    why = f": {reply.reason}" if reply.reason else ""
     codes = {
         "sent": OK, "consumed": OK, "replied": OK,
         "dropped": NOTHING, "rejected": CONFLICT, "conflict": CONFLICT, "unanswered": ERROR,
@@ -103,15 +103,15 @@ def _report(reply: "DeliveryReply") -> int:
     if state not in codes:
         return _undecided(f"sent, but its state is {state}{why}", reply.signal_id or "")
     if state == "replied":
-        click.echo(json_text(reply.reply))
+        echo(json_text(reply.reply))
     else:
-        click.echo(state + why, err=True)
+        echo(state + why, err=True)
     return codes[state]
 
 
 def _undecided(what: str, signal_id: str) -> int:
     again = command_line("run the command again with --id", signal_id)
-    click.echo(f"{what}\n  next: {again}", err=True)
+    echo(what, f"  next: {again}", err=True)
     return OUTCOME_UNKNOWN
 
 

@@ -8,6 +8,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, output_option
+from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
     from raftq.wire.events import Kind
@@ -73,4 +74,4 @@ def command(
             cursor = reply.cursor
             printed += len(reply.events)
             for event in reply.events:
-                click.echo(event_text(event, for_people=invocation.printer.is_table))
+                echo(event_text(event, for_people=invocation.printer.is_table))

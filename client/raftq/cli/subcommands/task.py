@@ -32,13 +32,9 @@ _SUBCOMMANDS: Final = {
         "raftq task list emails --values",
         "raftq task claim emails | ./work-on-it | raftq task done -",
     ),
-    invoke_without_command=True,
 )
-@click.pass_context
-def command(ctx: click.Context) -> None:
+def command() -> None:
     """Insert, claim and change tasks: the values in a queue. Jobs and workflows do not need these commands."""
-    if ctx.invoked_subcommand is None:
-        click.echo(ctx.get_help())
 
 
 @click.command(

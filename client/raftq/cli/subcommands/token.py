@@ -12,6 +12,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, quiet_option
+from raftq.cli.terminal import echo
 from raftq.platforms import sync
 
 _SUBCOMMANDS: Final = {"Commands": {"new": Entry("token:new", "Create a token")}}
@@ -23,13 +24,9 @@ _PRIVATE_MODE: Final = 0o600
     cls=LazyGroup,
     sections=_SUBCOMMANDS,
     examples=("raftq token new worker --grant claim,change,delete:/mail/*",),
-    invoke_without_command=True,
 )
-@click.pass_context
-def command(ctx: click.Context) -> None:
+def command() -> None:
     """Create tokens for clients."""
-    if ctx.invoked_subcommand is None:
-        click.echo(ctx.get_help())
 
 
 @click.command(
@@ -78,11 +75,11 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
     secret = new_secret()
     entry = entry_text(name, digest_of(secret), grants)
     if path is None:
-        click.echo(f"# for the nodes' tokens file:\n{entry}", err=True, nl=False)
+        echo("# for the nodes' tokens file:", *entry.splitlines(), err=True)
     else:
         _append(Path(path), entry)
         invocation.say(f"token {name} is in {path}; its secret is shown this once:")
-    click.echo(secret)
+    echo(secret)
 
 
 def _append(path: Path, entry: str) -> None:

@@ -109,16 +109,13 @@ def _take_sample(client: "Client", prefix: tuple[str, ...]) -> Sample:
 def draw(current: Sample, previous: Sample | None) -> "Table":
     """Return the table for one update. The rates are computed against the previous update, ``previous``."""
     from raftq.cli.columns import QUEUES
-    from raftq.cli.output import drop_spare_columns, make_table
+    from raftq.cli.output import cell_texts, drop_spare_columns, make_table
 
     columns = [column for column in QUEUES.columns if not column.wide]
     for field, label in (("waited_ms", "WAIT"), ("ran_ms", "RUN")):
         columns += [_percentile_column(current, field, label, name) for name in _PERCENTILES]
     columns.append(_rate_column(current, previous or current))
-    texts = {
-        column: [column.show(queue, current.now_ms) for queue in current.queues]
-        for column in columns
-    }
+    texts = cell_texts(columns, current.queues, current.now_ms)
     width = shutil.get_terminal_size().columns
     drop_spare_columns(texts, width)
     table = make_table(texts, width)

@@ -4,6 +4,7 @@ import click
 
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options, output_option
+from raftq.cli.terminal import echo
 
 
 @click.command("version", cls=Subcommand, examples=("raftq version", "raftq version --client"))
@@ -24,6 +25,6 @@ def command(invocation: Invocation, *, client_only: bool) -> None:
     printer = invocation.printer
     if printer.is_table:
         for name, number in versions.items():
-            click.echo(f"{name:8} {number}")
+            echo(f"{name:8} {number}")
     else:
         printer.document(versions)

@@ -12,21 +12,17 @@ from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, gi
 from raftq.cli.subcommands.history import say_what_is_missing
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.times import local_clock
-from raftq.wire.printable import printable
 
 _MAX_ARGUMENT_CHARS: Final = 60
 
 
 def _column(name: str, header: str = "", **options: Any) -> Column:
-    def show(workflow: Any, _now_ms: int) -> str:
-        return printable(getattr(workflow, name))
-
-    return Column(name, header or name.upper(), show, **options)
+    return Column(name, header or name.upper(), lambda it, _: getattr(it, name), **options)
 
 
 def _arguments(workflow: Any, _now_ms: int) -> str:
     text = value_preview(workflow) if workflow.value_size else value_text(workflow.arguments)
-    return truncate(printable(text), _MAX_ARGUMENT_CHARS)
+    return truncate(text, _MAX_ARGUMENT_CHARS)
 
 
 def _document(workflow: Any) -> Document:

@@ -1,0 +1,23 @@
+"""Print lines of text. They are escaped here, so that a task can neither control the terminal nor forge a line."""
+
+from collections.abc import Iterable
+
+import click
+
+from raftq.wire.printable import printable
+
+
+def echo(*lines: str, err: bool = False, end: str = "\n", keep: str = "") -> None:
+    """Print each argument as one line, with JSON escapes for all unprintable characters except those in ``keep``."""
+    for line in lines:
+        click.echo(printable(line, keep) + end, err=err, nl=False)
+
+
+def labelled(label: str, lines: Iterable[str]) -> list[str]:
+    """Return ``lines`` indented, with ``label`` before the first."""
+    return [f"{'' if number else label:<10}{line}".rstrip(" ") for number, line in enumerate(lines)]
+
+
+def paragraphs(blocks: Iterable[Iterable[str]]) -> list[str]:
+    """Return the lines of all blocks, with an empty line between two blocks."""
+    return [line for block in map(list, blocks) if block for line in ("", *block)][1:]
