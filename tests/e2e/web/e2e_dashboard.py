@@ -21,7 +21,7 @@ PAGES: dict[str, str | re.Pattern[str]] = {
     "queues.html": "queues",
     "queue.html?name=/shop/mail": "/shop/mail",
     "workflows.html": "No workflows in progress",
-    "failed.html": "dead-lettered, ",
+    "failed.html": "Failed tasks",
     "history.html": "Job history",
     "schedules.html": "Schedules",
     "schedule.html?queue=/shop/report": "report",
@@ -181,7 +181,7 @@ def test_queue_page_finds_tasks_by_value_and_error_and_requeues_ten_first(shop: 
     page = shop.open("queue.html?name=/shop/many&state=failed")
     rows = page.get_by_label("Tasks", exact=True).locator("tbody tr")
     for text, count in ("Port 5", 11), ("ada@", 1):
-        page.get_by_label("Filter tasks").fill(text)
+        page.get_by_label("ID, key, value or error").fill(text)
         expect(rows).to_have_count(count)
     page.get_by_role("button", name="Requeue 61").click()
     page.get_by_role("dialog").get_by_role("button", name="Requeue 61 tasks").click()
@@ -296,6 +296,14 @@ def test_chart_starts_with_activity_and_scales_to_peak(shop: Shop) -> None:
     texts = page.evaluate(DRAW, [15] * 238 + [300])[2]
     # The peak of a busy hour is cut, and has its height beside it.
     assert texts[:3] == ["0.8", "1.5", "20"]
+    page.context.close()
+
+
+@pytest.mark.parametrize("minute", [[6, 0, 6, 0], [0, 30, 0, 0]])
+def test_chart_counts_slow_queue_over_whole_minutes(shop: Shop, minute: list[int]) -> None:
+    page = shop.open("")
+    legend = page.evaluate(DRAW, minute * 60)[1]
+    assert re.match(rf"Completed per minute\s+{sum(minute)}\b", legend)
     page.context.close()
 
 
@@ -451,7 +459,7 @@ def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None
     page.route("**/v1/failures?*", lambda route: route.fulfill(json={"failures": failures}))
     page.route("**/v1/failures?*retried=true*", lambda route: route.fulfill(json=retried))
     page.goto(f"{shop.node.http_url}/ui/failed.html")
-    expect(page.locator("h1")).to_have_text(
+    expect(page.locator(".summary")).to_contain_text(
         "At least 2,000 tasks dead-lettered, 1,000 distinct errors"
     )
     again = page.get_by_role("region", name="Retrying")

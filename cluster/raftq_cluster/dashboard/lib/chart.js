@@ -42,10 +42,11 @@ class Chart extends HTMLElement {
   set series({ inserted, done, failed: ended, retried, step, end }) {
     const failed = ended.map((count, n) => count + retried[n]) // including failures that are retried
     const isNew = !this.data
-    const max = Math.max(...inserted, ...done, ...failed)
-    const unit = max > 0 && max < step / 1000 ? 'minute' : 'second' // for rates below 1/s
+    const perMinute = (values) => values.map((_, n) => values.slice(0, n + 1).slice(-MINUTE / step).reduce((a, b) => a + b))
+    const max = Math.max(...[inserted, done, failed].flatMap(perMinute))
+    const unit = max > 0 && max < 60 ? 'minute' : 'second' // for rates below 1/s
     const begin = firstStep(inserted, done, failed)
-    const rates = (values) => values.slice(begin).map((value) => (value * (unit === 'minute' ? MINUTE : 1000)) / step)
+    const rates = (values) => (unit === 'minute' ? perMinute(values) : values.map((value) => (value * 1000) / step)).slice(begin)
     this.data = { added: rates(inserted), done: rates(done), failed: rates(failed), step, end, unit }
     const isNow = this.at === this.last
     this.last = this.data.done.length - 1

@@ -57,12 +57,15 @@ export const filter = (label, placeholder, more) => html`
     <input type="search" aria-label="${label}" placeholder="${placeholder}">${more}
   </form>`
 
-// Restricts a page to one group, such as a tenant. It leads to the page's `urlOfGroup(name)`.
-export const groupFilter = (group) => html`
-  <form class="filters history-search group-filter">
-    <label class="field">Group<input type="text" name="group" value="${group}" maxlength="64" pattern="\\s*\\S*\\s*" placeholder="all"></label>
-    <button type="submit">Show</button>
-  </form>`
+export const searchForm = (fields, kind = '') => html`
+  <form class="filters history-search ${kind}" role="search">${fields}<button class="primary" type="submit">Search</button></form>`
+
+export const groupField = (group) => html`
+  <label class="field">Group<input type="text" name="group" value="${group}" maxlength="64" pattern="\\s*\\S*\\s*" placeholder="all"></label>`
+
+// Restricts a page to one group, by its `urlOfGroup(name)`. With a label, it also has a field for the page's `onSearch`.
+export const groupFilter = (group, label) => searchForm(
+  [label && html`<label class="field text">${label}<input type="search"></label>`, groupField(group)], 'group-filter')
 
 export const inGroup = (group) => (group ? ` in group ${group}` : '')
 

@@ -67,7 +67,8 @@ export class Page extends HTMLElement {
     })
     this.addEventListener('submit', (event) => {
       event.preventDefault()
-      if (event.target.matches('.group-filter')) location.href = this.urlOfGroup(event.target.group.value.trim())
+      const group = event.target.group?.value.trim() || undefined
+      if (event.target.matches('.group-filter') && group !== this.group) location.href = this.urlOfGroup(group)
     })
     this.refresh = poll(this, (needsFetch) => this.show(needsFetch), this.intervalMs)
   }

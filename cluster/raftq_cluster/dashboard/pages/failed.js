@@ -1,7 +1,7 @@
 // Dead-lettered and retrying tasks, grouped by error. An action applies to all tasks with the selected errors.
 import { html } from '../lib/html.js'
 import { ago, clock, dayOf, exact, tasks } from '../lib/format.js'
-import { button, filter, groupFilter, inGroup, pageHeader, section, table } from '../lib/components.js'
+import { button, groupFilter, inGroup, pageHeader, section, table } from '../lib/components.js'
 import { move, remove, requeueRetrying, requeueTasks } from '../lib/bulk.js'
 import { now } from '../lib/cluster.js'
 import { deletePermissions, failures, MAX_GROUPS, requeuePermissions, titleOf } from '../lib/failures.js'
@@ -54,11 +54,12 @@ const retryingRow = (group) => {
 const retryingSection = (groups) => groups.length > 0 && section('Retrying', tasks(sum(groups)), html`
   ${table('groups', [['Error'], ['Last seen', 'n wide'], ['Tasks', 'n'], ['Actions', 'sr-only']], groups.slice(0, MAX_ROWS).map(retryingRow))}`)
 
-function summary(groups, total) {
-  const [worst] = groups
-  const isNew = now() - worst.first < NEW_MS
-  return html`<b>${titleOf(worst).type}</b> ${isNew && `is new since ${clock(worst.first, false)} and `}${
-    groups.length === 1 ? 'is the only error' : `accounts for ${Math.floor((worst.tasks / total) * 100)} % of them`}.`
+function summary(groups, group) {
+  if (!groups.length) return `No tasks are dead-lettered${inGroup(group)}. Those that fail permanently are listed here by error.`
+  const [{ first }] = groups
+  const [errors, worst] = groups.length === 1 ? ['1 error', 'It'] : [`${exact(groups.length)} distinct errors`, 'The most frequent']
+  return html`<b>${groups.length === MAX_GROUPS && 'At least '}${tasks(sum(groups))} dead-lettered${inGroup(group)}</b>, ${errors}.
+    ${now() - first < NEW_MS && `${worst} is new since ${clock(first, false)}.`}`
 }
 
 const sum = (groups) => groups.reduce((total, group) => total + group.tasks, 0)
@@ -87,27 +88,14 @@ class Failed extends Page {
   get selected() { return this.data.groups.filter((group) => this.ids.has(idOf(group))) }
 
   view({ groups, retried }) {
-    if (!groups.length) {
-      return html`
-        ${pageHeader({
-          title: (retried.length ? `${tasks(sum(retried))} retrying` : 'No failed tasks') + inGroup(this.group),
-          message: 'Tasks that fail permanently are dead-lettered and listed here by error.',
-        })}
-        ${(this.group || retried.length > 0) && groupFilter(this.group)}
-        ${retryingSection(retried)}`
-    }
-    const total = sum(groups)
+    const header = pageHeader({ title: 'Failed tasks', message: summary(groups, this.group) })
+    if (!groups.length) return html`${header}${(this.group || retried.length > 0) && groupFilter(this.group)}${retryingSection(retried)}`
     const shown = groups.filter((group) => idOf(group).toLowerCase().includes(this.query))
     const { selected } = this
     const requires = (of) => selected.map(of).join(' ')
     return html`
-      ${pageHeader({
-        title: `${groups.length === MAX_GROUPS ? 'At least ' : ''}${tasks(total)} dead-lettered${inGroup(this.group)}, ${
-          groups.length === 1 ? '1 error' : `${exact(groups.length)} distinct errors`}`,
-        message: summary(groups, total),
-      })}
-      ${groupFilter(this.group)}
-      ${filter('Filter failed tasks', 'Filter by error or queue')}
+      ${header}
+      ${groupFilter(this.group, 'Error or queue')}
       ${table('groups', COLUMNS, shown.slice(0, MAX_ROWS).map(row))}
       ${shown.length > MAX_ROWS && html`<p class="note foot">${MAX_ROWS} of ${exact(shown.length)} errors</p>`}
       <div class="bulk" ${selected.length === 0 && html`hidden`}>

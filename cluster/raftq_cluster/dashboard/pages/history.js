@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { exact, formatTime, line, parseDuration, shellQuote, valuePreview, zone } from '../lib/format.js'
 import { queue as queueName } from '../lib/icons.js'
-import { empty, pageHeader, section, segmented, table } from '../lib/components.js'
+import { empty, groupField, pageHeader, searchForm, section, segmented, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { durationOf, gapNotices, headlineOf, searchHistory, stateMark } from '../lib/history.js'
@@ -35,21 +35,18 @@ const row = (record) => html`
     <td class="n wide">${durationOf(record)}</td>
   </tr>`
 
-const form = (filters, paths) => html`
-  <form class="filters history-search" role="search">
-    <label class="field text">Text in arguments, results or errors
-      <input type="text" name="text" value="${filters.text}" placeholder="ada@example.org"></label>
-    <label class="field">App or function
-      <input type="text" name="path" value="${filters.path}" list="recorded" placeholder="all"></label>
-    <datalist id="recorded">${paths.map((path) => html`<option value="${path}"></option>`)}</datalist>
-    <label class="field">Group<input type="text" name="group" value="${filters.group}" maxlength="64" placeholder="all"></label>
-    <label class="field">Key<input type="text" name="key" value="${filters.key}"></label>
-    <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
-      <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
-    <label class="field">Since<input type="datetime-local" name="since" value="${filters.since}"></label>
-    <label class="field">Until<input type="datetime-local" name="until" value="${filters.until}"></label>
-    <button class="primary" type="submit">Search</button>
-  </form>`
+const form = (filters, paths) => searchForm(html`
+  <label class="field text">Text in arguments, results or errors
+    <input type="text" name="text" value="${filters.text}" placeholder="ada@example.org"></label>
+  <label class="field">App or function
+    <input type="text" name="path" value="${filters.path}" list="recorded" placeholder="all"></label>
+  <datalist id="recorded">${paths.map((path) => html`<option value="${path}"></option>`)}</datalist>
+  ${groupField(filters.group)}
+  <label class="field">Key<input type="text" name="key" value="${filters.key}"></label>
+  <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
+    <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
+  <label class="field">Since<input type="datetime-local" name="since" value="${filters.since}"></label>
+  <label class="field">Until<input type="datetime-local" name="until" value="${filters.until}"></label>`)
 
 const FLAGS = { text: '--text', group: '--group', key: '--task-key', state: '--state', since: '--since', until: '--until' }
 

@@ -5,7 +5,7 @@ import {
   waiting, placeOf,
 } from '../lib/format.js'
 import { state } from '../lib/icons.js'
-import { button, empty, filter, groupFilter, inGroup, pageHeader, table, waitReason } from '../lib/components.js'
+import { button, empty, groupFilter, inGroup, pageHeader, table, waitReason } from '../lib/components.js'
 import { checkValue, field, openDialog, valueField, valueOf } from '../lib/dialog.js'
 import { requeueTasks } from '../lib/bulk.js'
 import { runAction } from '../lib/progress.js'
@@ -98,7 +98,7 @@ async function reasonIn(queue) {
 const row = (cells, isFailed) => (task) => html`
   <tr>
     <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
-      ${task.key && html`<p class="note">key <span class="id">${task.key}</span></p>`}
+      ${['key', 'group'].map((name) => task[name] && html`<p class="note">${name} <span class="id">${task[name]}</span></p>`)}
       <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p></td>
     <td class="wide clip fill">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>${
       task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}</td>
@@ -184,6 +184,7 @@ class Queue extends Page {
     const { name, group } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
+    const hasGroups = group || groups.some((each) => each.name) || list.some((each) => each.group)
     const tabs = Object.keys(STATES).filter((each) => !STATES[each].isRare || stats[each] || each === tab)
     return html`
       ${pageHeader({
@@ -210,8 +211,7 @@ class Queue extends Page {
             <a href="${queuePage(name, each, group)}" ${each === tab && html`aria-current="true"`}>
               ${state(each, labelOf(each))} ${!group && html`<b>${count(stats[each])}</b>`}</a>`)}
           </nav>
-          <div>${(group || groups.some((each) => each.name) || list.some((each) => each.group)) && groupFilter(group)}</div>
-          ${tab !== 'suspended' && (stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, key, value or error')}
+          <div>${(hasGroups || query || stats[tab] > ROWS) && groupFilter(group, tab !== 'suspended' && 'ID, key, value or error')}</div>
           ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${inGroup(group)}${query && ` match “${query}”`}`, 'Select another state.') : html`
             ${tab === 'suspended' ? workflowTable(list) : table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
               ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])],
@@ -340,8 +340,8 @@ function summary(stats, series, reason) {
   if (stats.claimable < stats.waiting) {
     return html`Free workers could start <b>${count(stats.claimable)} of ${count(stats.waiting)}</b> waiting tasks. ${waits}`
   }
-  const recent = (values) => values.slice(-8).reduce((sum, n) => sum + n, 0) / (8 * series.step / 60_000)
-  const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent).map(Math.round)
+  const recent = (values) => values.slice(-60_000 / series.step).reduce((sum, n) => sum + n, 0)
+  const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent)
   const fail = failed > 0 && `, ${count(failed)} failed`
   const throughput = html`${count(done)} completed${fail} per minute.`
   return added > 1.1 * (done + failed)

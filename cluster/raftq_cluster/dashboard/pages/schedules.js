@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { formatTime, valuePreview, zone } from '../lib/format.js'
 import { state } from '../lib/icons.js'
-import { empty, pageHeader, table } from '../lib/components.js'
+import { empty, groupField, pageHeader, searchForm, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { headlineOf, recordsOrNone } from '../lib/history.js'
@@ -75,10 +75,8 @@ class Schedules extends Page {
     const isPart = !!(next || this.cursor)
     return html`
       ${pageHeader({ title: 'Schedules', message: summary(all, isPart) })}
-      <form class="filters history-search" role="search">${Object.entries(FILTERS).map(([name, label]) => html`
-        <label class="field">${label}<input type="text" name="${name}" value="${this.filters[name]}" placeholder="all"></label>`)}
-        <button class="primary" type="submit">Search</button>
-      </form>
+      ${searchForm(Object.entries(FILTERS).map(([name, label]) => (name === 'group' ? groupField(this.group) : html`
+        <label class="field">${label}<input type="text" name="${name}" value="${this.filters[name]}" placeholder="all"></label>`)))}
       ${all.length ? table('schedules', COLUMNS, all.map(row)) : !isPart && !Object.keys(this.filters).length
         && empty('No schedules yet', 'Give a job a schedule, and start its worker.', html`<pre class="call">${EXAMPLE}</pre>`)}
       ${next && html`<p class="foot"><a class="button" href="${schedulesPage({ ...this.filters, cursor: next })}">Next page</a></p>`}`

@@ -1,7 +1,7 @@
 // Workflows: the live and the ended ones in one list. The filters are in the URL, so a list can be shared as a link.
 import { html } from '../lib/html.js'
 import { exact, line, shellQuote } from '../lib/format.js'
-import { empty, pageHeader } from '../lib/components.js'
+import { empty, groupField, pageHeader, searchForm } from '../lib/components.js'
 import { queues } from '../lib/cluster.js'
 import { gapNotices } from '../lib/history.js'
 import { workflowsPage } from '../lib/routes.js'
@@ -18,20 +18,17 @@ const FLAGS = { key_prefix: '--key-prefix', group: '--group', signal: '--signal'
 // A search by function, key or signal looks for particular workflows, which may be children.
 const hasChildren = (filters) => ['children', 'workflow', 'key_prefix', 'signal'].some((name) => filters[name])
 
-const form = (filters, functions) => html`
-  <form class="filters history-search" role="search">
-    <label class="field text">Key starts with<input type="text" name="key_prefix" value="${filters.key_prefix}"></label>
-    <label class="field">Function or app
-      <input type="text" name="workflow" value="${filters.workflow}" list="functions" placeholder="all"></label>
-    <datalist id="functions">${functions.slice(0, MAX_ROWS).map(({ name }) => html`<option value="${name}"></option>`)}</datalist>
-    <label class="field">Group<input type="text" name="group" value="${filters.group}" placeholder="all"></label>
-    <label class="field">Awaited signal<input type="text" name="signal" value="${filters.signal}" placeholder="* for any"></label>
-    <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
-      <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
-    <label class="field">Children<select name="children" ${hasChildren({ ...filters, children: '' }) && html`disabled`}>
-      <option value="">hidden</option><option value="1" ${hasChildren(filters) && html`selected`}>shown</option></select></label>
-    <button class="primary" type="submit">Search</button>
-  </form>`
+const form = (filters, functions) => searchForm(html`
+  <label class="field text">Key starts with<input type="text" name="key_prefix" value="${filters.key_prefix}"></label>
+  <label class="field">Function or app
+    <input type="text" name="workflow" value="${filters.workflow}" list="functions" placeholder="all"></label>
+  <datalist id="functions">${functions.slice(0, MAX_ROWS).map(({ name }) => html`<option value="${name}"></option>`)}</datalist>
+  ${groupField(filters.group)}
+  <label class="field">Awaited signal<input type="text" name="signal" value="${filters.signal}" placeholder="* for any"></label>
+  <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
+    <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
+  <label class="field">Children<select name="children" ${hasChildren({ ...filters, children: '' }) && html`disabled`}>
+    <option value="">hidden</option><option value="1" ${hasChildren(filters) && html`selected`}>shown</option></select></label>`)
 
 const commandOf = (filters) => line('raftq workflows', filters.workflow ? [filters.workflow] : [],
   Object.entries(FLAGS).filter(([name]) => filters[name]).map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`)
