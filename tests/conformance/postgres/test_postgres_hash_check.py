@@ -67,6 +67,8 @@ async def test_nodes_with_different_claim_rules_report_it_and_keep_serving(
                 (problem,) = problems(node)
                 assert problem.severity == "critical"
                 assert problem.what == "The replicas of one and two differ"
+                verification = await node.backend.verify(0)
+                assert [it.state for it in verification.members] == ["same", "different"]
                 assert (await node.do(claim("/a"))).tasks
         async with node_over(database, node_id="two") as repaired:
             await until_verified(one, repaired)

@@ -26,7 +26,7 @@ TIMEOUT_S: Final = 300.0
 def verify(invocation: Invocation) -> int:
     """Check that all nodes store the same data.
 
-    The cluster stays online. The exit code is 1 if a node differs (it then shuts itself down) or has a damaged
+    The cluster stays online. The exit code is 1 if a node differs (a Raft node then stops) or has a damaged
     value, and 5 if a node could not be checked.
     """
     with invocation.client() as client:

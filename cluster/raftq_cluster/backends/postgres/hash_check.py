@@ -26,12 +26,11 @@ class HashCheck:
 
     def compare(self, reports: dict[UUID, Applied]) -> None:
         """Update ``verified`` from the reports of all running nodes."""
-        verified = self.verified
         # A node may be ahead at each heartbeat, so its previous report is tried again.
         for session, theirs in (*self._previous.items(), *reports.items()):
             offset = theirs.log_index - self.own[0].log_index
             if 0 <= offset < len(self.own) and self.own[offset].id == theirs.id:
                 self.count += 1
-                verified[session] = theirs.log_index if self.own[offset] == theirs else None
-        self.verified = {session: verified[session] for session in reports if session in verified}
+                self.verified[session] = theirs.log_index if self.own[offset] == theirs else None
+        self.verified = {it: index for it, index in self.verified.items() if it in reports}
         self._previous = reports
