@@ -198,5 +198,5 @@ def test_error_names_way_out_for_marker_that_refuses_inspection():
 
     def load(db: Annotated[int, Marker()]) -> None: ...
 
-    with pytest.raises(TypeError, match=r"not set up.*write a plain job"):
+    with pytest.raises(LookupError, match=r"not set up\n.*write a plain job"):
         Arguments(recorded(load))

@@ -107,7 +107,7 @@ def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
         for name, value in vars(module).items()
         if name.isupper() and isinstance(value, str) and value.isidentifier()
     } - {ASYNCIO_TIMEOUT, entries.START}  # values in a journal
-    typed = set(JobHeader.__struct_fields__) - set(job_state.TRACE_CONTEXT)
+    typed = set(JobHeader.__struct_fields__)
     assert fields <= typed == OF_ENQUEUER | WORKER_FIELDS
 
 

@@ -138,8 +138,11 @@ class Arguments(Result):
         try:
             for name, type_ in self._types.items():
                 check_hint(type_, name)
-        except Exception as error:  # noqa: BLE001 - an injector's marker can raise anything
+        except TypeError as error:
             raise TypeError(f"{error}{self._advice}") from error.__cause__
+        except Exception as error:  # such as from the marker of an injected parameter
+            error.add_note(f"raftq has read the type hints{self._advice}")
+            raise
         plain = self._types.items() if self._plain_names else ()
         self._scalar_types = {name: type_ for name, type_ in plain if type_ in _SCALARS}
         return hints
