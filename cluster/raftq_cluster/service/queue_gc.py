@@ -34,7 +34,6 @@ class Collector:
     ) -> None:
         self._backend = backend
         self._sleep = sleep
-        self._task: asyncio.Task[None] | None = None
         self._query_number = 0  # tells the state machine which of the names to examine next
         self.failure = LastingFailure("expired queues cannot be collected")
         self.tasks = 0  # deleted so far
@@ -43,17 +42,8 @@ class Collector:
         self.sweeps = 0  # sweeps that ended without an error
         self.seconds = 0.0  # how long these sweeps took together
 
-    def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name="collector")
-
-    async def stop(self) -> None:
-        """Stop the collector, even in the middle of a sweep. Idempotent."""
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
+        """Run until cancelled, which is safe at any point."""
         while True:
             await self._sleep(INTERVAL_S)
             try:

@@ -152,6 +152,7 @@ class Service:
             ServiceState(backend, limits or Limits(), ids or id_source(), history, self.submit)
         )
         self.scheduler = Scheduler(backend, self)
+        self._loops: list[asyncio.Task[None]] = []
         self.warning_sources.append(partial(warnings_of, self.scheduler.failure))
 
     def _use(self, state: ServiceState) -> None:
@@ -187,8 +188,7 @@ class Service:
         """Start the backend, the collector of expired queues and the scheduler. Errors of the backend propagate."""
         self.register_callbacks()
         await self._backend.start()
-        self.collector.start()
-        self.scheduler.start()
+        self._loops = [asyncio.create_task(it.run()) for it in (self.collector, self.scheduler)]
 
     def register_callbacks(self) -> None:
         """Have the backend report the outcomes of waiting claims, events and outages. :meth:`start` calls this."""
@@ -215,8 +215,8 @@ class Service:
     async def stop(self) -> None:
         """Drain, then stop the backend. Idempotent."""
         self.drain()
-        await self.scheduler.stop()
-        await self.collector.stop()
+        if running := [task for task in self._loops if task.cancel()]:
+            await asyncio.wait(running)
         await self._backend.stop()
         await self.shared.history.stop()
 

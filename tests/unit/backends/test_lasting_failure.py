@@ -44,10 +44,11 @@ async def test_collector_reports_a_bug_and_continues(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(lasting_failure, "LASTING_S", 0.0)
     collector = Collector(MemoryBackend(), lambda _s: asyncio.sleep(0))
     monkeypatch.setattr(collector, "sweep", sweep := AsyncMock(side_effect=KeyError("/secret")))
-    collector.start()
+    running = asyncio.create_task(collector.run())
     for _ in range(5):
         await asyncio.sleep(0)
-    await collector.stop()
+    running.cancel()
+    await asyncio.wait([running])
     assert sweep.await_count > 1
     assert collector.failure.warning.endswith("collected: internal error (KeyError)")
 

@@ -287,5 +287,5 @@ async def test_scheduler_rests_half_of_the_time_after_a_burst(node, monkeypatch)
     monkeypatch.setattr(scheduler, "asyncio", fake)
     monkeypatch.setattr(node.service.scheduler, "_run_batch", full_batch)
     with pytest.raises(asyncio.CancelledError):
-        await node.service.scheduler._run()
+        await node.service.scheduler.run()
     assert rests == [0] * 16 + [1] * 4

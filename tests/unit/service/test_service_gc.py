@@ -124,22 +124,23 @@ async def test_collector_sweeps_periodically() -> None:
             await asyncio.Event().wait()
 
     collecting = Collector(backend, sleep)
-    collecting.start()
+    running = asyncio.create_task(collecting.run())
     await asyncio.wait_for(again.wait(), 30)
     assert (collecting.tasks, slept) == (3, [INTERVAL_S, INTERVAL_S])
-    await collecting.stop()
-    await collecting.stop()
+    running.cancel()
+    await asyncio.wait([running])
 
 
 async def test_service_runs_collector_until_stopped() -> None:
     def running() -> bool:
-        return any(task.get_name() == "collector" for task in asyncio.all_tasks())
+        return any("Collector.run" in repr(task) for task in asyncio.all_tasks())
 
     service = Service(Backend())
     await service.start()
     assert running()
     await service.stop()
     assert not running()
+    await service.stop()
 
 
 async def test_collector_counts_no_sweep_on_follower() -> None:

@@ -51,20 +51,10 @@ class Scheduler:
 
     def __init__(self, backend: Backend, service: _Service) -> None:
         self._backend, self._service = backend, service
-        self._task: asyncio.Task[None] | None = None
         self.failure = LastingFailure("schedules cannot be run")
 
-    def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name="scheduler")
-
-    async def stop(self) -> None:
-        """Stop the scheduler, even in the middle of a batch. Idempotent."""
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
+        """Run until cancelled, which is safe at any point."""
         loop = asyncio.get_running_loop()
         excess_s = 0.0  # how much longer it has worked than rested
         while True:
