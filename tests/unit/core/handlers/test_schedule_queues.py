@@ -33,6 +33,7 @@ def test_tasks_lists_open_runs_of_schedule_oldest_first() -> None:
     rows = [table.insert("/shop/mail", optional=run) for _ in range(2)]
     while rows:
         assert [it.id for it in table.ask(query)] == [it.id for it in rows]
+        assert table.ask(query._replace(queue="", schedule="")) == table.ask(query)  # of all
         table.delete(rows.pop())
     assert table.ask(query) == []
 
