@@ -21,14 +21,14 @@ class Workload(NamedTuple):
     unit: str = "/s"  # or " ms"
 
 
-JOBS: Final = Workload("2 worker processes", "jobs, two worker processes")
+DEFAULTS: Final = Workload("1 KB, defaults", "jobs of 1 KB, default settings")
+SLOTS: Final = Workload("1 KB, 16 slots", "jobs of 1 KB, 16 slots")
 ASYNC_JOBS: Final = Workload("1 async worker", "async jobs, one worker process")
 ENQUEUES: Final = Workload("enqueue one at a time, with await", "enqueues one at a time")
 PREFETCH: Final = Workload("3 nodes, 8 workers that hold 32", "8 workers, prefetch 32")
 PICKUP: Final = Workload(
     "3 nodes, pickup latency, same node", "pickup latency, worker on the leader", " ms"
 )
-CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
 WORKFLOWS: Final = Workload("ten steps, 50 at a time", "workflows of ten steps, 50 at a time")
 MODELS: Final = Workload(
     "ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"
@@ -39,7 +39,12 @@ UPDATE: Final = Workload("an update", "latency of an update", " ms")
 SECTIONS: Final = {
     "Job libraries on Redis": (
         ("Celery", "Dramatiq", "Taskiq"),
-        (JOBS, Workload("enqueue one", "latency of an enqueue", " ms")),
+        (
+            DEFAULTS,
+            SLOTS,
+            Workload("2 worker processes", "empty jobs, two tuned processes"),
+            Workload("enqueue one", "latency of an enqueue", " ms"),
+        ),
     ),
     "Async job libraries on Redis": (
         ("blitzq", "ardiq", "BullMQ"),
@@ -77,21 +82,21 @@ SECTIONS: Final = {
         (
             Workload("Celery, 2 worker processes", "tasks, two worker processes"),
             Workload("Celery, delay()", "`delay()`"),
-            CALLS,
+            Workload("Celery, delay().get()", "`delay().get()`"),
             Workload("Celery, group().get()", "`group().get()`, tasks in groups of 20"),
         ),
     ),
 }  # fmt: skip
 README_ROWS: Final = (
-    ("Celery", JOBS._replace(label="empty jobs, two worker processes")),
-    ("blitzq", ASYNC_JOBS._replace(label="empty async jobs, one worker process")),
-    ("blitzq", ENQUEUES),
-    ("DBOS", WORKFLOWS),
+    ("Celery", DEFAULTS._replace(label="jobs of 1 KB with kept results; defaults: raftq has 1 slot, Celery 2 processes")),
+    ("Celery", SLOTS._replace(label="the same with `--concurrency 16` for both: raftq has threads, Celery processes")),
+    ("blitzq", ASYNC_JOBS._replace(label="empty async jobs without results; one process, concurrency 256, uvloop")),
+    ("blitzq", ENQUEUES._replace(label="enqueues of empty jobs; one async caller")),
+    ("DBOS", WORKFLOWS._replace(label="workflows of ten empty steps; 50 at a time in one process")),
     ("Restate", MODELS._replace(label="the same workflows, passing a pydantic model of 10 KB")),
-    ("RabbitMQ", PREFETCH._replace(label="three nodes, 8 workers, prefetch 32")),
-    ("RabbitMQ", PICKUP._replace(label="three nodes, latency from insert to delivery")),
-    ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`")),
-)
+    ("RabbitMQ", PREFETCH._replace(label="tasks of 64 bytes; three nodes, 8 workers, prefetch 32")),
+    ("RabbitMQ", PICKUP._replace(label="latency from insert to delivery; three nodes, one worker on the leader")),
+)  # fmt: skip
 CHART_STYLE: Final = """\
 svg { --paper: #ffffff; --ink: #1f2328; --grid: #d8dee4; }
 @media (prefers-color-scheme: dark) { svg { --paper: #161b22; --ink: #f0f6fc; --grid: #3d444d; } }
