@@ -15,7 +15,7 @@ from tests.chaos.rounds import Result
 from tests.chaos.timeline import Sample, Timeline
 from tests.checkers.history import HARNESS_ERROR
 from tests.soak.checks import GUARANTEES, check
-from tests.soak.events import Drained, Events, Fault, Request, Started, Usage
+from tests.soak.events import Drained, Events, Fault, LoadEnded, Request, Started, Usage
 from tests.soak.options import EVENTS, arguments
 from tests.soak.pauses import describe_pauses
 from tests.soak.resources import trends
@@ -50,7 +50,9 @@ def result_of(events: Events, spans: list[Span]) -> Result:
         (result.skipped if fault.is_skipped else result.faults)[fault.name] += 1
     result.attempts.update((it.protocol, it.verb, it.outcome) for it in events[Request])
     writes = (it for it in events[Request] if it.outcome == "done" and it.verb not in _READS)
-    result.gaps = list(gaps_between((int(it.at_s * 1e9) for it in writes), spans))
+    gaps = gaps_between((int(it.at_s * 1e9) for it in writes), spans)
+    # After the load, the only writes are claims that wait for a second.
+    result.gaps = [it for it in gaps if all(it.began_s < end.at_s for end in events[LoadEnded])]
     return result
 
 

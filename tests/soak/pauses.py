@@ -12,11 +12,12 @@ from tests.soak.events import Started
 
 _MARGIN_S: Final = 1.0  # a node that was blocked reports that afterwards
 _LINES_PER_NODE: Final = 8
+_NODE_LOGS: Final = "[nm]*.log"  # n1 is an original node, and m1 a replacement
 
 
 def describe_pauses(gaps: Sequence[Gap], started: Started, folder: Path) -> Iterator[str]:
     """Yield a heading for each pause, and the nodes' lines with their times from its beginning."""
-    logs = {path.stem: [*_records(path)] for path in sorted(folder.glob("n*.log"))}
+    logs = {path.stem: [*_records(path)] for path in sorted(folder.glob(_NODE_LOGS))}
     for gap in gaps:
         offset_s = gap.began_s - started.at_s
         faults = ", ".join(sorted(gap.faults)) or "no fault"

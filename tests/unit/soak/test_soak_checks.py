@@ -9,7 +9,7 @@ from tests.chaos.availability import Gap
 from tests.chaos.guarantees import guarantee_of
 from tests.chaos.timeline import MEMORY
 from tests.soak import events as e
-from tests.soak.__main__ import conclude
+from tests.soak.__main__ import conclude, result_of
 from tests.soak.application import CHUNKS
 from tests.soak.checks import GUARANTEES, check
 from tests.soak.events import Event, Events
@@ -231,11 +231,18 @@ def test_events_read_ignores_an_incomplete_last_line(tmp_path: Path) -> None:
     assert Events.read(path)[e.Acknowledged] == [event]
 
 
-def test_describe_pauses_shows_only_what_was_logged_then(tmp_path: Path) -> None:
+def test_idle_consumers_after_the_load_are_no_write_pause() -> None:
+    writes = [e.Request("tasks", "claim", 0, "done", at_s=at_s) for at_s in (8, 11, 13, 15)]
+    result = result_of(Events([*writes, e.LoadEnded(END_MS, at_s=10)]), [])
+    assert result.gaps == [Gap(3, frozenset(), 8)]
+
+
+@pytest.mark.parametrize("node", ["n1", "m1"], ids=["original", "replacement"])
+def test_describe_pauses_shows_only_what_was_logged_then(node: str, tmp_path: Path) -> None:
     line = '{"event": "late", "ms": 9, "ts": "1970-01-01T00:00:%dZ"}\n'
-    (tmp_path / "n1.log").write_text(line % 28 + line % 32 + line % 34 + '{"eve')
+    (tmp_path / f"{node}.log").write_text(line % 28 + line % 32 + line % 34 + '{"eve')
     started = e.Started("a test", unix_s=20, at_s=100)
     assert [*describe_pauses([Gap(2, frozenset(), 110)], started, tmp_path)] == [
         "writes paused for 2.0 s after 10 s (no fault)",
-        "  n1 +2.0 s  late ms=9",
+        f"  {node} +2.0 s  late ms=9",
     ]
