@@ -406,8 +406,8 @@ class JobCompletion(Document):
     cancelled, unless the request also has inserts, docs or logs: then it fails with ``dependency``. To retry a job, change
     it instead. ``result`` is null by default. ``log`` is as in a delete.
 
-    ``error_code`` selects the exception that a child raises in its workflow: ``Reject``, ``WorkTimeoutError`` or
-    ``TooLarge``. The default is ``RuntimeError``. The exception's message is the first line of ``error``.
+    ``error_code`` needs ``error``, and selects the exception that a child raises in its workflow: ``Reject``,
+    ``WorkTimeoutError`` or ``TooLarge``. The default is ``RuntimeError``. Its message is the first line of ``error``.
     """
 
     id: Id

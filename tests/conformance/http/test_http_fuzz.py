@@ -46,6 +46,7 @@ CONFIG = schemathesis.Config.from_dict(
 )
 DOCUMENT = msgspec.json.decode(msgspec.json.encode(openapi_document()))
 ANY_TEXT = ("/v1/queues", "/v1/job-counts", "/v1/namespaces", "/v1/events", "/v1/failures")
+BULK_PATHS = ("/v1/delete-tasks", "/v1/move-tasks")
 FILE = "/v1/import"
 SETTINGS = set(SettingsRow._fields[1:])
 TASK_PARTS = ("inserts", "changes", "deletes", "depends", "completions")
@@ -171,7 +172,7 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
 
 
 def has_invalid_part(modification: Any) -> bool:
-    """A post needs either an id, or a queue and a key. A reason code needs the text that it belongs to.
+    """A post needs either an id, or a queue and a key. A code needs the text that it belongs to.
 
     A completion allows only some fields.
     """
@@ -181,6 +182,8 @@ def has_invalid_part(modification: Any) -> bool:
         documents = [it for it in parts if isinstance(it, dict)] if isinstance(parts, list) else []
         return [{field for field, value in it.items() if value} for it in documents]
 
+    if any("error_code" in it and "error" not in it for it in given_in("completions")):
+        return True
     targets = ({"id"}, {"id", "queue"}, {"queue", "key"})
     return any(it & {"id", "queue", "key"} not in targets for it in given_in("posts")) or any(
         "complete" in it or ("reason_code" in it and not it & {"err", "cancel"})
@@ -249,8 +252,15 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
         drop_repeated_ids(case.body, ("sets",), ("namespace", "key"))
     if type(case.body.get("wait_ms")) is int:
         shorten_waits(case.body, case.body["wait_ms"])
-    if is_key(case.body.get("idempotency_key")) and is_key(case.headers.get(KEY_HEADER)):
-        del case.body["idempotency_key"]
+    respect_idempotency_key(case.path, case.body, case.headers.get(KEY_HEADER))
+
+
+def respect_idempotency_key(path: str, body: dict[str, Any], header: object) -> None:
+    """Send only one key, and with it the time that bounds a bulk request."""
+    if is_key(body.get("idempotency_key")) and is_key(header):
+        del body["idempotency_key"]
+    if path in BULK_PATHS and (header or body.get("idempotency_key")):
+        body.setdefault("before", 1)
 
 
 def shorten_waits(asked: dict[str, Any], wait_ms: int) -> None:

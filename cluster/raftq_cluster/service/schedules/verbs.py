@@ -291,6 +291,7 @@ async def list_schedules(
     call: Call, client: ServiceApi, request: api.SchedulesRequest
 ) -> tuple[int, api.SchedulesReply]:
     """Return a page of schedules. A cursor is ``POSITION:QUEUE``. Raises ``Refusal``."""
+    check_group(request.group or "")
     path, (position, _, first) = paths.name_of(request.path), request.cursor.partition(":")
     index, queues = await queues_under(call, client, request.path)
     beside = schedules_queue(path)  # has the schedules of ``path`` itself, if that is a function
