@@ -161,7 +161,12 @@ PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable
 # Shards route below the protocols, so the bounded run takes only one protocol through them.
 THROUGH_SHARDS: Final = bounded({"http"}, set(PROTOCOLS))
 RULES: Final = [
-    pytest.param(store, protocol, verb, rule, id=f"{store}-{protocol}-{verb}-{number}")
+    pytest.param(
+        *(store, protocol, verb, rule),
+        id=f"{store}-{protocol}-{verb}-{number}",
+        # CI checks these rules twice already: over HTTP through a shard, and in the text protocol without one.
+        marks=[pytest.mark.weekly] * ((store, protocol) == (MEMORY, "http") and verb != "events"),
+    )
     for protocol, (_, _, rules, _) in PROTOCOLS.items()
     for verb, known in rules.items()
     for number, rule in enumerate(known)

@@ -215,6 +215,7 @@ def test_dev_exits_immediately_on_second_ctrl_c(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_dev_with_data_dir_keeps_tasks_and_node_count(tmp_path):
     # The peers' ports are free between the runs. At this address no other test can take them.
     kept = ("--nodes", "3", "--data-dir", "kept", "--peer", "127.0.0.3:0")

@@ -373,6 +373,7 @@ class Pods:
         return done.stdout
 
 
+@pytest.mark.weekly
 def test_kubernetes_pods_form_cluster_and_admit_new_and_wiped_pods(tmp_path):
     with ExitStack() as stack:
         pods = Pods(tmp_path, stack)

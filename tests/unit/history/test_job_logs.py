@@ -251,6 +251,7 @@ def test_log_keeps_last_lines_and_counts_the_others(app, jobs) -> None:
 
 @pytest.mark.parametrize("source", ["step", "caught step", "body"])
 @pytest.mark.parametrize("count", [1, 50, 130])
+@pytest.mark.slow
 def test_log_of_workflow_keeps_cause_of_its_compensations(app, jobs, source, count) -> None:
     async def note(text: str) -> str:
         log.info(text.ljust(60, "."))

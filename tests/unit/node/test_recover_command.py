@@ -157,6 +157,7 @@ def test_recover_exports_a_state_whose_deferred_settings_raise(run, tmp_path, mo
     assert not any(queue.claimable_count(machine.now_ms) for queue in machine.queues.values())
 
 
+@pytest.mark.slow
 def test_recover_exports_a_state_whose_deferred_unblocking_raises(run, tmp_path, monkeypatch):
     inserts = [Insert("/q", f"t{number}") for number in range(2_500)]
     dependents = transact(inserts=inserts, links=[(n, ("first",)) for n in range(len(inserts))])

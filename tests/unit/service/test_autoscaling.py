@@ -47,6 +47,7 @@ async def test_demand_follows_time_without_any_worker() -> None:
 @pytest.mark.parametrize(
     ("limit", "job_s", "spread"), [("rate", 60, 0), ("rate", 45, 0.3), ("rate_per_group", 60, 0.3)]
 )
+@pytest.mark.slow
 async def test_demand_lets_kubernetes_reach_a_rate(limit: str, job_s: int, spread: float) -> None:
     """One start a second needs ``job_s`` slots. The autoscaler has its default period, tolerance and stabilization."""
     backend, random = HeldBackend(), Random(1)

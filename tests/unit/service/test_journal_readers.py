@@ -20,6 +20,7 @@ import pytest
 from msgspec import Raw, json
 from tests.support.in_process.node import ManualClock, running
 from tests.support.in_process.services import ask
+from tests.support.samples import bounded
 
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.service.refusals import Refusal
@@ -164,7 +165,7 @@ def long_worker(size: int) -> Journal:
 
 SHAPES: Final[dict[str, Callable[[int], Journal]]] = {
     **{it.__name__: it for it in (chain_of_undos, reopened_waits, long_worker)},
-    **{f"seed {seed}": partial(generated, seed) for seed in range(12)},
+    **{f"seed {seed}": partial(generated, seed) for seed in range(bounded(4, 12))},
 }
 
 

@@ -154,6 +154,7 @@ def test_supervisor_does_not_count_own_suspension_toward_heartbeat_timeout() -> 
 
 
 @pytest.mark.parametrize("first_beat", [b"", STARTING])
+@pytest.mark.slow
 def test_supervisor_allows_long_silence_while_worker_loads(first_beat: bytes) -> None:
     machine = Machine(count=1, beat=first_beat)
     machine.started[0].beat = b""

@@ -29,6 +29,7 @@ def deploy(app, log, monkeypatch):
 
 @pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
 def test_replay_after_deploy_gets_stored_value_or_waits(jobs, log, deploy, name):
     workflow, expected = deploy(name, is_new=False)
     handle = workflow.enqueue()

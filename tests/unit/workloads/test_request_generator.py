@@ -58,6 +58,7 @@ async def send(service: Service, verb: str, document: Document) -> Document:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_request_generator_uses_every_field_in_an_accepted_request() -> None:
     # Responses steer the generator, so the clock, the seed and the ids must be the same in every run.
     clock, generator = ManualClock(), RequestGenerator("/", Random(1))

@@ -271,6 +271,7 @@ PLAIN = st.recursive(
 
 
 @given(st.integers(0, len(RECORDS) - 1), st.integers(0, 6), st.lists(PLAIN, max_size=7))
+@pytest.mark.slow
 def test_restore_raises_only_machine_error_on_malformed_record(
     position: int, kind: int, fields: list[Any]
 ) -> None:
