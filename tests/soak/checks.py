@@ -82,7 +82,7 @@ GUARANTEES: Final = (
     Guarantee("A full disk stops only its node, until it is freed", "full disks", ("full disk",)),
     Guarantee("The history has each record, or reports a gap", "records found", ("wrong history",)),
     Guarantee("A restored backup has exactly the stored backlog", "restored tasks", ("backup failed",)),
-    Guarantee("No resource keeps growing (needs 30 minutes)", "trends", ("keeps growing",)),
+    Guarantee("No resource keeps growing (needs an hour)", "trends", ("keeps growing",)),
     Guarantee("All replicas have the same state", "state comparisons", ("replicas differ",)),
     Guarantee("The cluster recovers from each fault", "recoveries", ("no progress",)),
     # This one also takes the findings of any kind that is not listed.

@@ -20,7 +20,7 @@ network, delay its links, kill nodes and workers, replace nodes, fill a disk,
 deploy new code and roll it back, and restore backups.
 
 At the end, check every acknowledged operation, and that no resource keeps
-growing; the latter needs at least 30 minutes. Ctrl-C ends the run early, and
+growing; the latter needs at least an hour. Ctrl-C ends the run early, and
 still drains the queues and checks. A second Ctrl-C aborts it.
 
 You need Linux, and two CPU cores. As root, each node runs in its own

@@ -20,14 +20,15 @@ import raftq
 from tests.chaos.cluster import ASK_S, ChaosCluster
 from tests.chaos.networks.api import HTTP
 from tests.chaos.timeline import DESCRIPTORS, DISK, MEMORY, MIB, THREADS, usage
+from tests.soak.application import REPORT_S
 from tests.soak.events import Events, LoadEnded, Started, Usage
 from tests.soak.traffic import TRANSIENT, Traffic
 from tests.soak.workers import APP_OF, CONCURRENCY, Workers
 
 OBJECTS: Final = "Python objects (thousands)"
 HISTORY: Final = "job history on disk (MiB)"
-MIN_RUN_S: Final = 30 * 60
 WARM_UP: Final = 1 / 3  # of the run
+MIN_RUN_S: Final = REPORT_S / WARM_UP  # memory grows until each schedule has had its first run
 _SAMPLE_S: Final = 10.0
 _MIN_SAMPLES: Final = 20  # of a period; a node that has joined or left has fewer
 _RELATIVE_TOLERANCE: Final = 0.05
@@ -132,7 +133,9 @@ def trends(events: Events) -> Iterator[Trend]:
     warm_s = began_s + WARM_UP * (ended_s - began_s)
     series: dict[tuple[str, str], list[list[float]]] = defaultdict(lambda: [[], [], []])
     for sample in events[Usage]:
-        if warm_s <= sample.at_s < ended_s:
+        # A node without metrics may have loaded only a part of its state.
+        is_partial = DISK in sample.used and "tasks" not in sample.used
+        if warm_s <= sample.at_s < ended_s and not is_partial:
             period = int(3 * (sample.at_s - warm_s) / (ended_s - warm_s))
             for resource, value in sample.used.items():
                 series[resource, sample.process][period].append(value)

@@ -7,13 +7,14 @@ import pytest
 from msgspec.structs import replace
 from tests.chaos.availability import Gap
 from tests.chaos.guarantees import guarantee_of
-from tests.chaos.timeline import MEMORY
+from tests.chaos.timeline import DISK, MEMORY
 from tests.soak import events as e
 from tests.soak.__main__ import conclude, result_of
-from tests.soak.application import CHUNKS
+from tests.soak.application import CHUNKS, REPORT_S
 from tests.soak.checks import GUARANTEES, check
 from tests.soak.events import Event, Events
 from tests.soak.pauses import describe_pauses
+from tests.soak.resources import trends
 
 HOUR_S = 3_600
 END_MS = 79_000
@@ -229,6 +230,17 @@ def test_events_read_ignores_an_incomplete_last_line(tmp_path: Path) -> None:
     e.record(path, event)
     path.write_bytes(path.read_bytes() + b'{"type":"Ack')
     assert Events.read(path)[e.Acknowledged] == [event]
+
+
+def test_trends_need_a_warm_up_in_which_each_schedule_runs() -> None:
+    samples = [e.Usage("n1", {MEMORY: min(at, REPORT_S)}, at_s=at) for at in range(0, 2_000, 10)]
+    assert [*trends(Events([e.Started("a test", at_s=0), *samples]))] == []
+
+
+def test_trends_ignore_a_node_that_is_loading_its_state() -> None:
+    loading = [e.Usage("n1", {MEMORY: 9, DISK: 1}, at_s=1_500)] * 10
+    levels = {it.process: it.levels for it in trends(Events([*CORRECT, *loading]))}
+    assert levels["n1"] == next(it.levels for it in trends(Events(CORRECT)) if it.process == "n1")
 
 
 def test_idle_consumers_after_the_load_are_no_write_pause() -> None:
