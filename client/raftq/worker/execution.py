@@ -228,6 +228,8 @@ class TaskRun:
         self._leave_work_phase("finalized")
         self.attempt_log.close()
         self.lease.on_cancelled = None  # this cycle would keep an exception in ``_work`` alive
+        for writer in self.lease.channel.streams:
+            writer.forget_claim()
         self._services.leases.drop(self.lease)
         self._services.notify()
         if self._work is None or self._work.done() or self.lease.end_reason == "drain":

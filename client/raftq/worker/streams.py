@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from msgspec import Raw
+from msgspec import UNSET, Raw, structs
 
 from raftq.errors import DependencyError, MisuseError, Overloaded
 from raftq.model.task_logs import Emit
@@ -157,6 +157,10 @@ class StreamWriter:
         self._flushes += 1
         self._advance()
         return flushed
+
+    def forget_claim(self) -> None:
+        """Free the values of an ended claim. The cycle with ``own`` would keep them until a full garbage collection."""
+        self._task, self.watch = structs.replace(self._task, value_json=UNSET), lambda _: None
 
     def _advance(self) -> None:
         """Send the next batch if it is due."""

@@ -1,4 +1,4 @@
-"""A failed run releases its local variables, which can be very large."""
+"""A run that has ended releases its arguments and local variables, which can be very large."""
 
 import gc
 import logging
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from tests.support.client.workers import serving, until
 
-from raftq import App, CurrentJob, Reject
+from raftq import App, CurrentJob, Reject, Task, current_job
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 
 clock = ManualClock()
@@ -95,3 +95,27 @@ def test_run_leaves_no_current_job_object_behind(fails: bool) -> None:
         jobs.advance()
     assert not alive
     assert {id(each) for each in gc.get_objects() if type(each) is CurrentJob} <= before
+
+
+def emitting(text: str) -> None:
+    current_job().emit(text)
+
+
+def with_step(flow, text: str) -> None:
+    flow.step(len, text)
+
+
+async def with_async_step(flow, text: str) -> None:
+    await flow.step(len, text)
+
+
+@pytest.mark.usefixtures("nothing_collects")
+def test_finished_run_leaves_no_task_with_its_value_behind() -> None:
+    app = App("/archive")
+    functions = [app.job(emitting), app.workflow(with_step), app.workflow(with_async_step)]
+    with InMemoryApp(app) as jobs:
+        for function in functions:
+            function.enqueue("a document")
+        jobs.advance()
+    tasks = [it for it in gc.get_objects() if type(it) is Task and it.queue.startswith("/archive")]
+    assert [(it.queue, it.value) for it in tasks if it.value_json] == []
