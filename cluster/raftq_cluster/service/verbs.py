@@ -65,7 +65,7 @@ from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.jobs import actions, bulk, listing
 from raftq_cluster.service.jobs.rerun import rerun
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.names import check_id, check_namespace, check_queue
+from raftq_cluster.service.names import check_group, check_id, check_namespace, check_queue
 from raftq_cluster.service.protocol import jobs, requests, responses
 from raftq_cluster.service.protocol.large_values import build, has_large_values, render
 from raftq_cluster.service.protocol.long_replies import (
@@ -174,6 +174,7 @@ async def call(service: ServiceApi, verb: Verb, document: Any, *, is_large: bool
 
 async def _query(service: ServiceApi, verb: Verb, document: Any) -> Result:
     service.check_token()  # also updates the permissions that are forwarded to other shards
+    check_group(getattr(document, "group", "") or "")
     if service.shards is not None:
         return await service.shards.ask(service, verb, document)
     run = verb.run if isinstance(verb, AsyncVerb) else _dry_run

@@ -119,12 +119,6 @@ async def test_schedules_lists_pages_by_path_group_and_key():
         assert await listed(token(service, "team", "read:/mailer/*")) == [4]
 
 
-async def test_schedules_refuses_invalid_group_even_without_schedules():
-    async with raft() as service:
-        with pytest.raises(Refusal, match="has a space"):
-            await ask(service, "schedules", group="a b")
-
-
 async def test_set_schedule_refuses_invalid_fields():
     mistakes = [
         ("schedule", "61 * * * *", "not a valid schedule"),

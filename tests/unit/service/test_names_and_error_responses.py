@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.in_process.held_backend import HeldBackend
+from tests.support.in_process.services import ask, raft
 
 from raftq.wire.codes import CODES
 from raftq_cluster.core.outcomes import FailedPart, NotDone, Refused
@@ -16,6 +17,7 @@ from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.protocol.requests import Builder
 from raftq_cluster.service.refusals import RETRY_AFTER_MS, Refusal, over_limit, refusal_of
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.verbs import VERBS
 
 
 @pytest.mark.parametrize(
@@ -165,3 +167,15 @@ def test_numbered_tasks_validates_names_and_bodies(builder: Builder) -> None:
             numbered_tasks.deq(bad)
         with pytest.raises(Refusal):
             numbered_tasks.settle("ack", bad, 1)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    "verb", [name for name, it in VERBS.items() if "group" in it.request.__struct_fields__]
+)
+async def test_verb_refuses_invalid_group(verb: str) -> None:
+    fields = msgspec.structs.fields(VERBS[verb].request)
+    request = {it.name: "/app/f" for it in fields if it.required or it.name == "queue"}
+    async with raft() as service:
+        with pytest.raises(Refusal, match="a group's name has a space"):
+            await ask(service, verb, **request | {"group": "a b"})

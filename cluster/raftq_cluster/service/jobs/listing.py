@@ -20,7 +20,7 @@ from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.names import check_group, check_queue
+from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol.jobs import data_bytes
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import Refusal, refusal_of
@@ -78,8 +78,7 @@ def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
 
 
 def filter_of(document: wire.TaskFilter, text: str = "") -> TaskFilter:
-    """Return a request's filter for a listing. Raises ``Refusal``."""
-    check_group(document.group or "")
+    """Return a request's filter for a listing."""
     return TaskFilter(**document.filters(), text=text)
 
 

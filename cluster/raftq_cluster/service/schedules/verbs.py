@@ -27,7 +27,7 @@ from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.jobs import rules
 from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, queues_under
-from raftq_cluster.service.names import check_group, check_queue, check_task_key
+from raftq_cluster.service.names import check_queue, check_task_key
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.requests import with_fingerprint
 from raftq_cluster.service.protocol.responses import checked, task_document
@@ -103,7 +103,6 @@ class _Access:
         """
         request = self._request
         assert isinstance(request, api.ScheduleRequest)
-        check_group(request.group)
         for _ in range(_MAX_TRIES):
             await self.read()
             self._check_group(request)
@@ -291,7 +290,6 @@ async def list_schedules(
     call: Call, client: ServiceApi, request: api.SchedulesRequest
 ) -> tuple[int, api.SchedulesReply]:
     """Return a page of schedules. A cursor is ``POSITION:QUEUE``. Raises ``Refusal``."""
-    check_group(request.group or "")
     path, (position, _, first) = paths.name_of(request.path), request.cursor.partition(":")
     index, queues = await queues_under(call, client, request.path)
     beside = schedules_queue(path)  # has the schedules of ``path`` itself, if that is a function
