@@ -228,11 +228,13 @@ class Clients:
         self._traffic.record(Updated(item, replies, retried, await self._result(cart)))
 
     async def _ingest(self, item: str) -> None:
-        """Two documents arrive together, so they share batches. One of five is poison."""
+        """Two documents arrive together, so they can share batches. One of five is poison."""
         request, chance = partial(self._traffic.request, "workflows"), self._chance(item)
         tenant, is_poison = chance.choice(_TENANTS), chance.random() < 0.2
         text = POISON * is_poison + payload_of(item, DOCUMENT_BYTES)
-        ingest = self.shops["/shop"].ingest.options(key=item, group=tenant)
+        # A failure's traceback keeps the document until a full garbage collection, which would hide the steady worker's trend.
+        path = "/shop" if is_poison else chance.choice(list(APP_OF.values()))
+        ingest = self.shops[path].ingest.options(key=item, group=tenant)
         handle = await request("enqueue", partial(ingest.aenqueue, item, text))
         self._traffic.record(Cancelled(item) if is_poison else Acknowledged(item))
         try:

@@ -55,6 +55,7 @@ class Fault(Event):
 class Usage(Event):
     process: str
     used: dict[str, float]
+    pid: int = 0
 
 
 class Finding(Event):

@@ -3,6 +3,9 @@
 After a warm-up, in which retention periods and bounded caches fill, the run is split into three periods. A resource's
 *level* in a period is its lowest decile, which a backlog, a snapshot or a fault does not raise, but a leak does. The resource
 keeps growing if its level rises in both steps, and by more than its tolerance in total.
+
+What a restart resets is compared only within one process. The level of memory is its minimum: a node trims once a minute and
+regains up to 80 MiB within seconds, so a decile would depend on when the samples were taken.
 """
 
 import asyncio
@@ -34,6 +37,7 @@ _MIN_SAMPLES: Final = 20  # of a period; a node that has joined or left has fewe
 _RELATIVE_TOLERANCE: Final = 0.05
 # The waiting tasks make up most of these, so a share of their level would hide a leak.
 _ONLY_ABSOLUTE: Final = (MEMORY, OBJECTS, "tasks")
+_RESET_BY_RESTART: Final = (MEMORY, OBJECTS, THREADS, DESCRIPTORS)
 # A rise up to this is noise, whatever the level.
 _TOLERANCES: Final = {
     MEMORY: 8, DISK: 16, DESCRIPTORS: 4, THREADS: 2, OBJECTS: 10, HISTORY: 2,
@@ -62,14 +66,15 @@ class Sampler:
         while True:
             pause = asyncio.create_task(asyncio.sleep(_SAMPLE_S))
             for name, worker in self._workers.running.items():
-                self._record(name, usage(worker.pid) | self._objects_of(worker.pid))
-            running = {id_: it for id_, it in self._cluster.processes().items() if it.is_running}
+                self._record(name, usage(worker.pid) | self._objects_of(worker.pid), worker.pid)
+            nodes = self._cluster.processes()
+            pids = {id_: it.pid for id_, it in nodes.items() if it.is_running}
             measuring = (
-                asyncio.to_thread(self._node, node.pid, node.data_dir, self._cluster.address(id_, HTTP))
-                for id_, node in running.items()
+                asyncio.to_thread(self._node, pid, nodes[id_].data_dir, self._cluster.address(id_, HTTP))
+                for id_, pid in pids.items()
             )  # fmt: skip
-            for id_, used in zip(running, await asyncio.gather(*measuring), strict=True):
-                self._record(id_, used)
+            for id_, used in zip(pids, await asyncio.gather(*measuring), strict=True):
+                self._record(id_, used, pids[id_])
             await pause
 
     async def sample_state(self, client: raftq.AsyncClient) -> None:
@@ -82,8 +87,8 @@ class Sampler:
                 self._record("cluster", dict(used))
             await asyncio.sleep(_SAMPLE_S)
 
-    def _record(self, process: str, used: dict[str, float]) -> None:
-        self._traffic.record(Usage(process, {name: round(it, 2) for name, it in used.items()}))
+    def _record(self, process: str, used: dict[str, float], pid: int = 0) -> None:
+        self._traffic.record(Usage(process, {name: round(it, 2) for name, it in used.items()}, pid))
 
     def _objects_of(self, pid: int) -> dict[str, float]:
         with suppress(OSError, ValueError):  # the process is still starting
@@ -131,14 +136,14 @@ def trends(events: Events) -> Iterator[Trend]:
     if ended_s - began_s < MIN_RUN_S:
         return
     warm_s = began_s + WARM_UP * (ended_s - began_s)
-    series: dict[tuple[str, str], list[list[float]]] = defaultdict(lambda: [[], [], []])
+    series: dict[tuple[str, str, int], list[list[float]]] = defaultdict(lambda: [[], [], []])
     for sample in events[Usage]:
-        # A node without metrics may have loaded only a part of its state.
-        is_partial = DISK in sample.used and "tasks" not in sample.used
-        if warm_s <= sample.at_s < ended_s and not is_partial:
+        if warm_s <= sample.at_s < ended_s:
             period = int(3 * (sample.at_s - warm_s) / (ended_s - warm_s))
             for resource, value in sample.used.items():
-                series[resource, sample.process][period].append(value)
-    for (resource, process), periods in sorted(series.items()):
+                pid = sample.pid if resource in _RESET_BY_RESTART else 0
+                series[resource, sample.process, pid][period].append(value)
+    for (resource, process, _), periods in sorted(series.items()):
         if all(len(values) >= _MIN_SAMPLES for values in periods):
-            yield Trend(resource, process, tuple(sorted(it)[len(it) // 10] for it in periods))
+            levels = (sorted(it)[0 if resource == MEMORY else len(it) // 10] for it in periods)
+            yield Trend(resource, process, tuple(levels))

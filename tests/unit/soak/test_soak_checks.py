@@ -237,10 +237,11 @@ def test_trends_need_a_warm_up_in_which_each_schedule_runs() -> None:
     assert [*trends(Events([e.Started("a test", at_s=0), *samples]))] == []
 
 
-def test_trends_ignore_a_node_that_is_loading_its_state() -> None:
-    loading = [e.Usage("n1", {MEMORY: 9, DISK: 1}, at_s=1_500)] * 10
-    levels = {it.process: it.levels for it in trends(Events([*CORRECT, *loading]))}
-    assert levels["n1"] == next(it.levels for it in trends(Events(CORRECT)) if it.process == "n1")
+def test_trends_compare_disk_but_not_memory_across_restarts() -> None:
+    times = range(0, HOUR_S, 30)
+    restarted = [e.Usage("n5", {MEMORY: at, DISK: at}, pid=at // 300, at_s=at) for at in times]
+    growing = [it for it in trends(Events([*CORRECT, *restarted])) if it.keeps_growing]
+    assert [(it.resource, it.process) for it in growing] == [(DISK, "n5")]
 
 
 def test_idle_consumers_after_the_load_are_no_write_pause() -> None:
