@@ -23,7 +23,6 @@ class Workload(NamedTuple):
 
 DEFAULTS: Final = Workload("1 KB, defaults", "jobs of 1 KB, default settings")
 SLOTS: Final = Workload("1 KB, 16 slots", "jobs of 1 KB, 16 slots")
-ASYNC_JOBS: Final = Workload("1 async worker", "async jobs, one worker process")
 ENQUEUES: Final = Workload("enqueue one at a time, with await", "enqueues one at a time")
 PREFETCH: Final = Workload("3 nodes, 8 workers that hold 32", "8 workers, prefetch 32")
 PICKUP: Final = Workload(
@@ -33,7 +32,7 @@ WORKFLOWS: Final = Workload("ten steps, 50 at a time", "workflows of ten steps, 
 MODELS: Final = Workload(
     "ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"
 )
-UPDATE: Final = Workload("an update", "latency of an update", " ms")
+CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
 
 # By the heading in the manual, the other systems and the workloads. Each pair that was measured is a row.
 SECTIONS: Final = {
@@ -49,7 +48,7 @@ SECTIONS: Final = {
     "Async job libraries on Redis": (
         ("blitzq", "ardiq", "BullMQ"),
         (
-            ASYNC_JOBS,
+            Workload("1 async worker", "async jobs, one worker process"),
             Workload("1 TypeScript worker with 64 slots", "TypeScript jobs, one worker process"),
             Workload("enqueue from 32 concurrent callers", "enqueues from 32 concurrent callers"),
             Workload("enqueue in batches", "enqueues in batches of 1,000"),
@@ -63,7 +62,7 @@ SECTIONS: Final = {
             Workload("ten steps, one at a time", "workflows of ten steps, one at a time"),
             WORKFLOWS,
             MODELS,
-            UPDATE,
+            Workload("an update", "latency of an update", " ms"),
             Workload("a fan-out of 1,000", "a fan-out to 1,000 children", " ms"),
         ),
     ),
@@ -82,7 +81,7 @@ SECTIONS: Final = {
         (
             Workload("Celery, 2 worker processes", "tasks, two worker processes"),
             Workload("Celery, delay()", "`delay()`"),
-            Workload("Celery, delay().get()", "`delay().get()`"),
+            CALLS,
             Workload("Celery, group().get()", "`group().get()`, tasks in groups of 20"),
         ),
     ),
@@ -90,7 +89,7 @@ SECTIONS: Final = {
 README_ROWS: Final = (
     ("Celery", DEFAULTS._replace(label="jobs of 1 KB with kept results; defaults: raftq has 1 slot, Celery 2 processes")),
     ("Celery", SLOTS._replace(label="the same with `--concurrency 16` for both: raftq has threads, Celery processes")),
-    ("blitzq", ASYNC_JOBS._replace(label="empty async jobs without results; one process, concurrency 256, uvloop")),
+    ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`; one caller, 2 worker processes")),
     ("blitzq", ENQUEUES._replace(label="enqueues of empty jobs; one async caller")),
     ("DBOS", WORKFLOWS._replace(label="workflows of ten empty steps; 50 at a time in one process")),
     ("Restate", MODELS._replace(label="the same workflows, passing a pydantic model of 10 KB")),
