@@ -7,7 +7,15 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
-from raftq.wire.documents import Document, IdempotencyKey, QueuePath, Reply, TimeMs, TopLevelReply
+from raftq.wire.documents import (
+    Document,
+    GroupFilter,
+    IdempotencyKey,
+    QueuePath,
+    Reply,
+    TimeMs,
+    TopLevelReply,
+)
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.journal.signals import SignalState
 from raftq.wire.open_sets import Open
@@ -21,9 +29,9 @@ RecordState: TypeAlias = Literal["finished", "failed", "cancelled"]
 AttemptOutcome: TypeAlias = Literal[
     "finished", "failed", "cancelled", "retried", "expired", "released"
 ]
-WITHOUT_NUL: Final = r"^[^\x00]*\Z"
-_Name = Annotated[str, Meta(max_length=257, pattern=WITHOUT_NUL)]
-_Text = Annotated[str, Meta(max_length=1_024, pattern=WITHOUT_NUL)]
+_WITHOUT_NUL: Final = r"^[^\x00]*\Z"
+_Name = Annotated[str, Meta(max_length=257, pattern=_WITHOUT_NUL)]
+_Text = Annotated[str, Meta(max_length=1_024, pattern=_WITHOUT_NUL)]
 
 
 class Selection(Document):
@@ -33,9 +41,7 @@ class Selection(Document):
     id: _Name = ""
     key: _Text = ""
     text: _Text = ""
-    group: Annotated[str, Meta(min_length=1, max_length=64, pattern=WITHOUT_NUL)] | UnsetType = (
-        UNSET
-    )
+    group: GroupFilter | UnsetType = UNSET
 
 
 class SearchRequest(Selection):

@@ -13,6 +13,7 @@ from raftq.wire.documents import (
     Claimant,
     Document,
     DurationMs,
+    GroupFilter,
     Headers,
     Id,
     IdempotencyKey,
@@ -25,7 +26,7 @@ from raftq.wire.documents import (
     TopLevelReply,
     WaitMs,
 )
-from raftq.wire.history import WITHOUT_NUL, Gap
+from raftq.wire.history import Gap
 from raftq.wire.journal.entries import SignalWait, TimelineMap, TimelineStep, Waits
 from raftq.wire.journal.signals import ReceivedSignal, SignalState
 from raftq.wire.open_sets import Open
@@ -182,9 +183,7 @@ class WorkflowsRequest(WorkflowSelection):
 
     path: QueuePath = ""
     state: Literal["", WorkflowState] = ""
-    group: Annotated[str, Meta(min_length=1, max_length=64, pattern=WITHOUT_NUL)] | UnsetType = (
-        UNSET
-    )
+    group: GroupFilter | UnsetType = UNSET
     key_prefix: TaskKey = ""
     signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     top_level: bool = False

@@ -1,5 +1,6 @@
 """The OpenAPI document is valid, matches the code, and equals the committed copy."""
 
+import re
 from typing import Any
 
 import msgspec
@@ -102,3 +103,14 @@ def test_openapi_responses_list_no_code_twice() -> None:
     for name in document()["components"]["responses"]:
         codes = name.split(".")
         assert len(codes) == len(set(codes))
+
+
+def test_each_group_parameter_excludes_names_that_the_node_refuses() -> None:
+    patterns = {
+        path: parameter["schema"].get("pattern", "")
+        for path, methods in document()["paths"].items()
+        for parameter in methods.get("get", {}).get("parameters", ())
+        if parameter.get("name") == "group"
+    }
+    assert "/v1/history" in patterns
+    assert [path for path, pattern in patterns.items() if re.match(pattern, "a b")] == []

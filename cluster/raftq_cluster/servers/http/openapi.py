@@ -333,7 +333,7 @@ def _schemas_of(*types: type) -> Json:
     # JSON Schema's "$" is Python's "\Z".
     schemas = msgspec.json.decode(msgspec.json.encode(schemas).replace(rb'\\Z"', b'$"'))
     for name, schema in schemas.items():
-        # In a listing of tasks, an invalid name is not an error and just matches nothing.
+        # In a listing of tasks, an invalid queue or id is not an error and just matches nothing.
         validates_names = name != "TasksRequest"
         is_signal = "signal_id" in schema.get("properties", {})
         if "description" in schema:
@@ -385,7 +385,7 @@ def _add_patterns(field: str, schema: Json, *, validates_names: bool) -> None:
     # The schema of one name: that of the items if the field is a list.
     name_schema = schema.get("items", schema)
     is_validated = "maxLength" in name_schema  # the names in responses have no limits
-    if validates_names and field in _NAME_FIELDS and is_validated:
+    if is_validated and (field == "group" or (validates_names and field in _NAME_FIELDS)):
         name_schema.setdefault("pattern", _NAME_PATTERN)
 
 
