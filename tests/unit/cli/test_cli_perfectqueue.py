@@ -89,6 +89,25 @@ def test_submitted_job_runs_and_keeps_key_for_retention_time(queue):
         assert client.task("k1").at == queue.clock.time_ms() + 60_000
 
 
+@pytest.mark.parametrize(
+    ("settings", "warning"),
+    [
+        ("  alive_time: 60\n  processor_type: thread\n  max_request_per_child: 9\n", ""),
+        (
+            "  retry_wait: 300\n  log: x.log\n",
+            "warning: these settings have no effect in raftq: retry_wait, log\n",
+        ),
+    ],
+)
+def test_run_warns_about_ignored_settings(queue, monkeypatch, settings, warning):
+    started = []
+    monkeypatch.setattr("os.execv", lambda _, command: started.append(command))
+    monkeypatch.setattr("os.environ", {})  # the command exports its options to the worker
+    Path("config/perfectqueue.yml").write_text(CONFIG + settings)
+    assert run(queue, "run", "shop").err == warning
+    assert len(started) == 1
+
+
 def test_worker_args_maps_config_to_work_options():
     words = worker_args({"processors": 4, "alive_time": 60, "max_request_per_child": 9}, "shop")
     assert words == ["work", "shop", "--processes", "4", "--lease", "60s", "--max-jobs", "9"]

@@ -31,6 +31,11 @@ ALIVE_S: Final = 300  # the default of alive_time, which is the lease
 ROW_FORMAT: Final = "{:>30} {:>15} {:>18} {:>18} {:>28} {:>28}   {}"
 HEADERS: Final = ("key", "type", "user", "status", "created_at", "timeout", "data")
 
+# The keys of the configuration file that these commands read, and the two that the cluster's URL replaces.
+_KNOWN_SETTINGS: Final = (
+    "table", "retention_time", "processors", "processor_type", "alive_time", "max_request_per_child", "type", "url",
+)  # fmt: skip
+
 _COMMANDS: Final = {
     "list": Entry("perfectqueue:list_", "List all jobs, with the columns of PerfectQueue"),
     "submit": Entry("perfectqueue:submit", "Enqueue a job, unless its key is taken"),
@@ -221,6 +226,8 @@ def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> No
 @click.pass_obj
 def run(invocation: Invocation, config: dict[str, Any], module: str) -> None:
     """Run the jobs of a Python module, with as many processes as the configuration file specifies."""
+    if ignored := [str(key) for key in config if key not in _KNOWN_SETTINGS]:
+        invocation.say(f"warning: these settings have no effect in raftq: {', '.join(ignored)}")
     command = [sys.executable, "-m", "raftq.cli", *worker_args(config, module)]
     invocation.export_to_environment()
     os.execv(sys.executable, command)  # noqa: S606 - no shell, so the module name is passed unchanged
