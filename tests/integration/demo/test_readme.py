@@ -1,4 +1,4 @@
-"""The README's shell examples run as written, except for the ports."""
+"""The README's shell examples run as written, except for the ports, and also a second time."""
 
 import json
 import re
@@ -25,10 +25,11 @@ def test_readme_job_and_workflow_print_their_results(tmp_path: Path) -> None:
     (tmp_path / ".venv").symlink_to(sys.prefix)
     with NodeProcess(tmp_path / "data") as node:
         env = child_environment({"RAFTQ_URL": node.text_url})
+        script = f"{commands}wait\n" * 2
         printed = subprocess.check_output(
-            ["bash", "-c", commands + "wait"], cwd=tmp_path, env=env, text=True, timeout=RUN_S
+            ["bash", "-c", script], cwd=tmp_path, env=env, text=True, timeout=RUN_S
         )
-    assert printed == output
+    assert printed == output * 2
 
 
 @pytest.mark.slow
@@ -40,15 +41,20 @@ def test_readme_curl_and_text_examples_work_through_three_nodes(tmp_path: Path) 
         for port, node in zip((7677, 7687, 7697), cluster.nodes.values(), strict=True):
             assert f"localhost:{port}" in script
             script = script.replace(f"localhost:{port}", node.facts["http"])
-        printed = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, timeout=RUN_S)
-        job = json.loads(printed.splitlines()[-1])
-        assert (job["state"], job["result"]) == ("finished", "small.png")
-        with Client(cluster.text_url()) as client:
-            assert client.tasks("/shop/resize") == []
-            assert [task.value for task in client.tasks("/shop/publish")] == [{"file": "small.png"}]
-        exchange = re.findall(r"^    (.*?) +→ +(.*)$", readme, re.MULTILINE)
-        for (request, response), node in zip(exchange, cluster.nodes.values(), strict=True):
-            host, port = node.facts["text"].split(":")
-            with socket.create_connection((host, int(port)), RUN_S) as it, it.makefile() as lines:
-                it.sendall(f"{request}\n".encode())
-                assert lines.readline() == f"{response}\n"
+        for run in (1, 2):
+            printed = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, timeout=RUN_S)
+            replies = [json.loads(line) for line in printed.splitlines()]
+            assert [reply for reply in replies if "code" in reply] == []
+            assert [task["value"] for task in replies[-1]["tasks"]] == [{"file": "small.png"}] * run
+            with Client(cluster.text_url()) as client:
+                assert client.tasks("/photos/resize") == []
+            check_text_exchange(readme.replace(" ID", f" {run}"), cluster)
+
+
+def check_text_exchange(readme: str, cluster: ClusterProcess) -> None:
+    exchange = re.findall(r"^    (.*?) +→ +(.*)$", readme, re.MULTILINE)
+    for (request, response), node in zip(exchange, cluster.nodes.values(), strict=True):
+        host, port = node.facts["text"].split(":")
+        with socket.create_connection((host, int(port)), RUN_S) as it, it.makefile() as lines:
+            it.sendall(f"{request}\n".encode())
+            assert lines.readline() == f"{response}\n"
