@@ -233,7 +233,7 @@ class Period(Reply, kw_only=True):
     retried: int = 0
     p50_ms: int | None = None
     p95_ms: int | None = None
-    histogram: list[tuple[int, int]] = field(default_factory=list)
+    histogram: list[list[int]] = field(default_factory=list)
 
 
 class StatsReply(TopLevelReply, kw_only=True):

@@ -103,7 +103,7 @@ class HistoryView:
         periods = [
             wire.Period(
                 at=at,
-                histogram=[(ms, count)] if ms >= 0 else [],
+                histogram=[[ms, count]] if ms >= 0 else [],
                 **({} if outcome == RELEASED else {OUTCOMES[outcome]: count}),
             )
             for at, outcome, ms, count in rows
@@ -283,15 +283,16 @@ def add_periods(periods: Iterable[wire.Period]) -> list[wire.Period]:
         total.failed += period.failed
         total.cancelled += period.cancelled
         total.retried += period.retried
-        histogram.update(dict(period.histogram))
+        for ms, count in period.histogram:
+            histogram[ms] += count
     for total, histogram in totals.values():
-        total.histogram = sorted(histogram.items())
+        total.histogram = [[ms, count] for ms, count in sorted(histogram.items())]
         total.p50_ms = _percentile(total.histogram, 50)
         total.p95_ms = _percentile(total.histogram, 95)
     return [totals[at][0] for at in sorted(totals)]
 
 
-def _percentile(histogram: Sequence[tuple[int, int]], percent: int) -> int | None:
+def _percentile(histogram: Sequence[Sequence[int]], percent: int) -> int | None:
     """Return the smallest value that at least ``percent`` % of the counts do not exceed; None without counts."""
     counts = list(accumulate(count for _, count in histogram))
     pairs = zip(histogram, counts, strict=True)

@@ -1,7 +1,9 @@
 """The OpenAPI document is valid, matches the code, and equals the committed copy."""
 
 import re
+from collections.abc import Iterator
 from typing import Any
+from urllib.parse import urlencode
 
 import msgspec
 import pytest
@@ -19,6 +21,21 @@ from raftq_cluster.service.verbs import VERBS
 
 def document() -> Any:
     return msgspec.json.decode(openapi_text())
+
+
+def objects(value: Any, path: str = "#") -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield every object in a JSON value, with its path."""
+    if isinstance(value, dict):
+        yield path, value
+        for name, child in value.items():
+            yield from objects(child, f"{path}/{name}")
+    elif isinstance(value, list):
+        for index, child in enumerate(value):
+            yield from objects(child, f"{path}/{index}")
+
+
+def query(parameters: dict[str, Any]) -> str:
+    return urlencode(parameters, doseq=True).replace("=True", "=true").replace("=False", "=false")
 
 
 def test_openapi_document_is_valid() -> None:
@@ -88,6 +105,43 @@ def test_openapi_schemas_are_plain_objects() -> None:
     for name, schema in document()["components"]["schemas"].items():
         assert schema["type"] == "object"
         assert not schema.keys() & {"allOf", "anyOf", "oneOf"}, name
+
+
+def test_openapi_integers_have_64_bits() -> None:
+    """Without a format, Go and Java clients get 32 bits, which cannot hold a timestamp."""
+    integers = {path: it for path, it in objects(document()) if it.get("type") == "integer"}
+    assert "#/components/schemas/Task/properties/at" in integers
+    assert [path for path, it in integers.items() if it.get("format") != "int64"] == []
+    assert [path for path, it in integers.items() if it.get("maximum", 0) >= 2**63] == []
+
+
+def test_openapi_arrays_are_not_tuples() -> None:
+    """openapi-python-client refuses the whole document if a wire type has a tuple of fixed length."""
+    assert [path for path, it in objects(document()) if "prefixItems" in it] == []
+
+
+@pytest.mark.asyncio
+async def test_openapi_parameter_defaults_are_accepted() -> None:
+    """Generated clients send the default of every query parameter that the caller has not set."""
+    async with serving() as node, node.peer() as peer:
+        for path, methods in document()["paths"].items():
+            defaults = {
+                parameter["name"]: parameter["schema"]["default"]
+                for parameter in methods.get("get", {}).get("parameters", ())
+                if parameter["schema"].get("default") is not None
+            }
+            if not defaults:
+                continue
+            example = EXAMPLES[methods["get"]["operationId"]].request
+            given = {
+                name: value
+                for name, value in example.items()
+                if name != "wait_ms" and f"{{{name}}}" not in path
+            }
+            target = re.sub(r"{\w+}", "x", path)
+            plain = await peer.ask("GET", f"{target}?{query(given)}")
+            explicit = await peer.ask("GET", f"{target}?{query(defaults | given)}")
+            assert explicit.status == plain.status != 400, (path, explicit.body)
 
 
 def test_openapi_optional_fields_have_no_default() -> None:

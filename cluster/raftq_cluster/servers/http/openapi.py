@@ -99,7 +99,7 @@ def openapi_document() -> Json:
             _verb_operation(route) if isinstance(route, VerbSpec) else _operator_operation(route)
         )
         paths.setdefault(route.path, {})[route.method.lower()] = operation
-    return {
+    document = {
         "openapi": "3.1.0",
         "info": {
             "title": "raftq",
@@ -129,6 +129,19 @@ def openapi_document() -> Json:
             },
         },
     }
+    _add_integer_formats(document)
+    return document
+
+
+def _add_integer_formats(value: object) -> None:
+    """Declare all integers as int64. Otherwise generators choose 32 bits, which cannot hold a timestamp."""
+    if isinstance(value, dict):
+        if value.get("type") == "integer":
+            value["format"] = "int64"
+        value = list(value.values())
+    if isinstance(value, list):
+        for child in value:
+            _add_integer_formats(child)
 
 
 _LAST_EVENT_ID: Final[Json] = {
