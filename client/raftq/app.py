@@ -25,6 +25,8 @@ from typing import (
     overload,
 )
 
+from msgspec import UNSET
+
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import InvalidRequest, NotFound, TooLarge
@@ -530,7 +532,7 @@ async def _page_of_jobs(
             f"unknown job state {state}; expected one of: {', '.join(get_args(State))}"
         )
     page = await client.jobs(
-        queue=function.queue, state=state or "", cursor=cursor or "", omit_values=True
+        queue=function.queue, state=state or UNSET, cursor=cursor or "", omit_values=True
     )
     return [handle_of(function, task.id, key=task.key) for task in page.tasks], page.next
 

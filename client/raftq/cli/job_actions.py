@@ -60,7 +60,9 @@ class Tally:
         action = "cancelled" if isinstance(request, CancelRequest) else "requeued"
         with progress.deferring_interrupt():
             while True:
-                request.ids, ids, request.cursor = ids[:MAX_IDS], ids[MAX_IDS:], cursor
+                if ids:
+                    request.ids, ids = ids[:MAX_IDS], ids[MAX_IDS:]
+                request.cursor = cursor
                 reply = bridge_of(client).call(partial(send_action, request=request))
                 self.before, cursor = reply.before or 0, reply.next or ""
                 self._add(reply, is_named=bool(request.ids))

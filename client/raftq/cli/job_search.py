@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from raftq.cli.progress import Progress
 from raftq.wire.names import SCHEDULES_SUFFIX
@@ -38,15 +39,16 @@ def filter_options(states: Sequence[str] = (), *names: str) -> Callable[[Command
     return add_options
 
 
-def not_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
+def not_empty(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
     """Refuse an empty value, as from an unset variable, with which a command would act on more than it should."""
-    if value == "":
+    is_default = context.get_parameter_source(option.name or "") is ParameterSource.DEFAULT
+    if value == "" and not is_default:
         raise click.BadParameter("it is empty.")
     return value
 
 
 def given(filters: dict[str, Any]) -> dict[str, Any]:
-    """Return the filters that the command line has."""
+    """Return the filters that the command line has. Their options need :func:`not_empty`, or "" would select all."""
     return {name: value for name, value in filters.items() if value}
 
 
@@ -75,7 +77,8 @@ def refuse_workflows(client: "Client", queue: str, reason: str) -> None:
 
 def functions_under(client: "Client", path: str) -> list[str]:
     """Return the queues of an app's functions that have jobs, or of one function. "" means all."""
-    return [it.name for it in client.job_counts(path, limit=MAX_QUEUES) if is_listed(it.name, path)]
+    counts = client.job_counts(**given({"path": path}), limit=MAX_QUEUES)
+    return [it.name for it in counts if is_listed(it.name, path)]
 
 
 def is_listed(queue: str, path: str) -> bool:

@@ -66,7 +66,10 @@ def replay_jobs(
         replays = [_replay_queue(client, it, functions, progress) for it in sorted(queues)]
         # The new code declares its own schedules, whose key is empty.
         schedules = {
-            (it.queue, it.key): it for app in apps for it in client.schedules(app.path) if it.key
+            (it.queue, it.key): it
+            for app in apps
+            for it in client.schedules(app.path or "/")
+            if it.key
         }
         reasons = [(it, _schedule_mismatch(client, functions, it)) for it in schedules.values()]
         return replays, [(it, why) for it, why in reasons if why]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from raftq.client.calls import (
     Calls,
+    Name,
     as_list,
     change_document,
     check_unique_ids,
@@ -186,6 +187,10 @@ class AsyncClient:
 
     Durations are written as ``"30s"`` or ``"1h30m"``, as a timedelta, or as a number of seconds.
 
+    An empty selector never means "all": leave it out instead. With an empty list of ids, :meth:`tasks`, :meth:`docs`,
+    :meth:`cancel` and :meth:`requeue` select nothing. Any other empty id, key, name or filter raises
+    :class:`~raftq.errors.InvalidRequest`, except for prefixes and the keys of docs and schedules.
+
     Every method can raise the errors in :mod:`raftq.errors`. The client retries a failed call until ``timeout`` has
     passed, and the cluster applies it only once. Pass ``idempotency_key`` only to retry a call that raised
     :class:`~raftq.errors.OutcomeUnknown`, with the same arguments.
@@ -337,7 +342,7 @@ class AsyncClient:
     async def queues(
         self,
         prefix: str | Iterable[str] = (),
-        exact: str | Iterable[str] = (),
+        exact: str | Iterable[str] | UnsetType = UNSET,
         limit: int = 1_000,
         *,
         sort: QueueSort = "name",
@@ -350,7 +355,7 @@ class AsyncClient:
         """
         request = QueuesRequest(
             prefix=as_list(prefix),
-            exact=as_list(exact),
+            exact=_selector_list(exact),
             sort=sort,
             limit=limit,
             consistency=consistency(stale),
@@ -359,15 +364,15 @@ class AsyncClient:
 
     async def tasks(  # noqa: PLR0913 - the fields of the request
         self,
-        queue: str = "",
+        queue: str | UnsetType = UNSET,
         *,
-        claimant: str = "",
-        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        claimant: str | UnsetType = UNSET,
+        id: str | Iterable[str] | UnsetType = UNSET,  # noqa: A002 - the field's name
         limit: int = 100,
         omit_values: bool = False,
         stale: bool = False,
-        state: documents.TaskState = "",
-        key: str = "",
+        state: documents.TaskState | UnsetType = UNSET,
+        key: str | UnsetType = UNSET,
         max_value_bytes: int = ANY_VALUE_BYTES,
     ) -> list[Task]:
         """List up to ``limit`` tasks: those of a queue, or those with the given ids.
@@ -377,14 +382,14 @@ class AsyncClient:
         ``delayed``. With ``key``, the list has only the latest use of that key of ``queue``, even if that task has
         failed or finished. Values above ``max_value_bytes`` are not loaded; see ``Task.value_size``.
         """
-        ids = as_list(id)
+        ids = _selector_list(id)
         tasks: list[Task] = []
 
-        async def read(some: Sequence[str]) -> list[Task]:
+        async def read(some: Sequence[str] | UnsetType) -> list[Task]:
             request = documents.TasksRequest(
                 queue=queue,
                 claimant=claimant,
-                id=list(some),
+                id=_selector_list(some),
                 limit=limit - len(tasks),
                 omit_values=omit_values,
                 state=state,
@@ -394,7 +399,9 @@ class AsyncClient:
             )
             return (await self._calls.reply("tasks", request, TaskList)).tasks
 
-        for start in range(0, max(1, len(ids)), IDS_PER_REQUEST):  # once, without ids
+        if ids is UNSET:
+            return await read(ids)
+        for start in range(0, len(ids), IDS_PER_REQUEST):
             tasks += await read_in_halves(read, ids[start : start + IDS_PER_REQUEST])
             if len(tasks) >= limit:
                 break
@@ -402,11 +409,11 @@ class AsyncClient:
 
     async def page(
         self,
-        queue: str = "",
+        queue: str | UnsetType = UNSET,
         cursor: str = FIRST,
         *,
-        after: str = "",
-        state: TaskState = "",
+        after: str | UnsetType = UNSET,
+        state: TaskState | UnsetType = UNSET,
         limit: int = PAGE_TASKS,
         omit_values: bool = False,
         max_value_bytes: int = ANY_VALUE_BYTES,
@@ -604,7 +611,7 @@ class AsyncClient:
         key: str | None = None,
         key_start: str = "",
         key_end: str = "",
-        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        id: str | Iterable[str] | UnsetType = UNSET,  # noqa: A002 - the field's name
         limit: int = 100,
         omit_values: bool = False,
         stale: bool = False,
@@ -615,7 +622,7 @@ class AsyncClient:
         """
         request = DocsRequest(
             namespace=namespace,
-            id=as_list(id),
+            id=_selector_list(id),
             key=UNSET if key is None else key,
             key_start=key_start,
             key_end=key_end,
@@ -623,12 +630,14 @@ class AsyncClient:
             omit_values=omit_values,
             consistency=consistency(stale),
         )
+        if request.id == []:
+            return []
         return (await self._calls.reply("docs", request, DocList)).docs
 
     async def namespaces(
         self,
         prefix: str | Iterable[str] = (),
-        exact: str | Iterable[str] = (),
+        exact: str | Iterable[str] | UnsetType = UNSET,
         limit: int = 1_000,
         *,
         stale: bool = False,
@@ -639,7 +648,7 @@ class AsyncClient:
         """
         request = NamespacesRequest(
             prefix=as_list(prefix),
-            exact=as_list(exact),
+            exact=_selector_list(exact),
             limit=limit,
             consistency=consistency(stale),
         )
@@ -681,8 +690,8 @@ class AsyncClient:
         *,
         after: str = "",
         prefix: str | Iterable[str] = (),
-        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
-        kind: Kind | Iterable[Kind] = (),
+        id: str | Iterable[str] | UnsetType = UNSET,  # noqa: A002 - the field's name
+        kind: Kind | Iterable[Kind] | UnsetType = UNSET,
         limit: int = 1_000,
         wait: Duration = 0,
     ) -> EventsReply:
@@ -698,8 +707,8 @@ class AsyncClient:
         request = EventsRequest(
             after=after,
             prefix=as_list(prefix),
-            id=as_list(id),
-            kind=as_list(kind),
+            id=_selector_list(id),
+            kind=_selector_list(kind),
             limit=limit,
         )
 
@@ -717,16 +726,16 @@ class AsyncClient:
 
     async def search_history(  # noqa: PLR0913 - the filters
         self,
-        path: str = "",
+        path: str | UnsetType = UNSET,
         *,
-        queue: str = "",
+        queue: str | UnsetType = UNSET,
         state: history_wire.RecordState | None = None,
         group: str | None = None,
         since: Moment | None = None,
         until: Moment | None = None,
-        key: str = "",
-        text: str = "",
-        id: str = "",  # noqa: A002 - the field's name
+        key: str | UnsetType = UNSET,
+        text: str | UnsetType = UNSET,
+        id: str | UnsetType = UNSET,  # noqa: A002 - the field's name
         schedule: str | None = None,
         limit: int = 50,
         cursor: str = "",
@@ -748,14 +757,19 @@ class AsyncClient:
             cursor: ``next`` of the previous page.
         """
         request = history_wire.SearchRequest(
-            path=path, queue=queue, id=id, key=key, text=text, state=state or "", group=_group_filter(group),
+            path=path, queue=queue, id=id, key=key, text=text, group=_group_filter(group),
             since=await moment_ms(since, self.time), until=await moment_ms(until, self.time), cursor=cursor,
-            schedule=UNSET if schedule is None else schedule,
+            schedule=UNSET if schedule is None else schedule, state=UNSET if state is None else state,
         )  # fmt: skip
         return await search(self._calls, request, limit)
 
     async def history_stats(
-        self, path: str = "", *, queue: str = "", since: Moment | None = None, hours: int = 1
+        self,
+        path: str | UnsetType = UNSET,
+        *,
+        queue: str | UnsetType = UNSET,
+        since: Moment | None = None,
+        hours: int = 1,
     ) -> history_wire.StatsReply:
         """Return the throughput, failures and run times in the job history, in periods of ``hours`` hours."""
         since_ms = await moment_ms(since, self.time)
@@ -766,11 +780,11 @@ class AsyncClient:
         self,
         path: str | None = None,
         *,
-        queue: str = "",
+        queue: str | UnsetType = UNSET,
         group: str | UnsetType = UNSET,
-        key: str = "",
-        text: str = "",
-        id: str = "",  # noqa: A002 - the field's name
+        key: str | UnsetType = UNSET,
+        text: str | UnsetType = UNSET,
+        id: str | UnsetType = UNSET,  # noqa: A002 - the field's name
         idempotency_key: str = "",
     ) -> int:
         """Delete the records that :meth:`search_history` finds with these filters, on all nodes. Return their number.
@@ -791,15 +805,15 @@ class AsyncClient:
 
     async def workflows(  # noqa: PLR0913 - the fields of the request
         self,
-        workflow: str = "",
+        workflow: str | UnsetType = UNSET,
         *,
-        path: str = "",
-        key: str = "",
-        id: str = "",  # noqa: A002 - the field's name
-        state: Literal["", WorkflowState] = "",
+        path: str | UnsetType = UNSET,
+        key: str | UnsetType = UNSET,
+        id: str | UnsetType = UNSET,  # noqa: A002 - the field's name
+        state: WorkflowState | UnsetType = UNSET,
         group: str | None = None,
         key_prefix: str = "",
-        signal: str = "",
+        signal: str | UnsetType = UNSET,
         top_level: bool = False,
         step: int = 0,
         limit: int = 100,
@@ -843,9 +857,9 @@ class AsyncClient:
         name: str,
         value: object = None,
         *,
-        workflow: str = "",
-        key: str = "",
-        id: str = "",  # noqa: A002 - the field's name
+        workflow: str | UnsetType = UNSET,
+        key: str | UnsetType = UNSET,
+        id: str | UnsetType = UNSET,  # noqa: A002 - the field's name
         signal_id: str = "",
         by: str = "",
         wait: Duration = 0,
@@ -919,7 +933,7 @@ class AsyncClient:
         return (await self._calls.change("rerun", request, job_api.NewJobReply, idempotency_key)).id
 
     async def schedules(
-        self, path: str = "", *, group: str | None = None, key: str | None = None
+        self, path: str | UnsetType = UNSET, *, group: str | None = None, key: str | None = None
     ) -> list[ScheduleInfo]:
         """List all schedules of the function ``path`` and of those below it, or only those with a ``group`` or ``key``."""
         request = schedule_api.SchedulesRequest(path=path, group=_group_filter(group), limit=1_000)
@@ -944,7 +958,7 @@ class AsyncClient:
         return await self._calls.reply("schedule", request, ScheduleInfo)
 
     async def pause_schedule(
-        self, function: str, key: str = "", *, group: str = "", dry_run: bool = False
+        self, function: str, key: str = "", *, group: str | UnsetType = UNSET, dry_run: bool = False
     ) -> None:
         """Skip the runs of a schedule until it is resumed. Replacing the schedule keeps its pause.
 
@@ -955,7 +969,7 @@ class AsyncClient:
         await self._change_schedule("pause_schedule", function, key, group, dry_run=dry_run)
 
     async def resume_schedule(
-        self, function: str, key: str = "", *, group: str = "", dry_run: bool = False
+        self, function: str, key: str = "", *, group: str | UnsetType = UNSET, dry_run: bool = False
     ) -> None:
         """Resume a paused schedule, from its next time. Raises as :meth:`pause_schedule`."""
         await self._change_schedule("resume_schedule", function, key, group, dry_run=dry_run)
@@ -965,7 +979,7 @@ class AsyncClient:
         function: str,
         key: str = "",
         *,
-        group: str = "",
+        group: str | UnsetType = UNSET,
         dry_run: bool = False,
         idempotency_key: str = "",
     ) -> str:
@@ -980,7 +994,7 @@ class AsyncClient:
         return str(reply.id)
 
     async def delete_schedule(
-        self, function: str, key: str = "", *, group: str = "", dry_run: bool = False
+        self, function: str, key: str = "", *, group: str | UnsetType = UNSET, dry_run: bool = False
     ) -> bool:
         """Delete a schedule, and return whether there was one. Runs that are already enqueued are kept.
 
@@ -993,7 +1007,7 @@ class AsyncClient:
         return bool(reply.deleted)
 
     async def _change_schedule(
-        self, verb: str, queue: str, key: str, group: str, **fields: Any
+        self, verb: str, queue: str, key: str, group: str | UnsetType, **fields: Any
     ) -> Any:
         fields |= {"queue": queue, "key": key, "group": group, "claimant": self.claimant}
         request: Any = SPECS[verb].request(**fields)
@@ -1007,19 +1021,24 @@ class AsyncClient:
         """
         return await self._calls.reply("reason", ReasonRequest(id=id), Reason)
 
-    async def series(self, queue: str = "") -> SeriesReply:
+    async def series(self, queue: str | UnsetType = UNSET) -> SeriesReply:
         """Return the throughput over the last hour, of one queue or of all."""
         return await self._calls.reply("series", SeriesRequest(queue=queue), SeriesReply)
 
     async def durations(
-        self, prefix: str | Iterable[str] = (), exact: str | Iterable[str] = ()
+        self, prefix: str | Iterable[str] = (), exact: str | Iterable[str] | UnsetType = UNSET
     ) -> list[QueueDurations]:
         """Return how long the tasks of each queue waited and ran in the last hour."""
-        request = DurationsRequest(prefix=as_list(prefix), exact=as_list(exact))
+        request = DurationsRequest(prefix=as_list(prefix), exact=_selector_list(exact))
         return (await self._calls.reply("durations", request, DurationsReply)).queues
 
     async def failures(
-        self, path: str = "", limit: int = 100, *, group: str | None = None, retried: bool = False
+        self,
+        path: str | UnsetType = UNSET,
+        limit: int = 100,
+        *,
+        group: str | None = None,
+        retried: bool = False,
     ) -> list[Failure]:
         """Count the failed tasks at and below ``path`` by their error; with ``retried``, those that wait for a retry."""
         request = FailuresRequest(
@@ -1028,7 +1047,12 @@ class AsyncClient:
         return (await self._calls.reply("failures", request, FailuresReply)).failures
 
     async def failure(
-        self, queue: str, error: str = "", *, group: str | None = None, retried: bool = False
+        self,
+        queue: str,
+        error: str | UnsetType = UNSET,
+        *,
+        group: str | None = None,
+        retried: bool = False,
     ) -> FailureReply:
         """Return what the tasks with one error have in common.
 
@@ -1052,7 +1076,7 @@ class AsyncClient:
 
         If you name ``queues``, the problems of other queues are left out. Problems of nodes are always listed.
         """
-        request = ProblemsRequest(queue=list(queues))
+        request = ProblemsRequest(queue=list(queues) or UNSET)
         return (await self._calls.reply("problems", request, ProblemsReply)).problems
 
     # --- cluster membership ---------------------------------------------------------------------
@@ -1224,12 +1248,12 @@ class AsyncClient:
 
     async def jobs(  # noqa: PLR0913 - the fields of the request
         self,
-        path: str = "",
+        path: str | UnsetType = UNSET,
         cursor: str = "",
         *,
-        queue: str = "",
-        state: job_api.StateFilter = "",
-        text: str = "",
+        queue: str | UnsetType = UNSET,
+        state: documents.JobState | UnsetType = UNSET,
+        text: str | UnsetType = UNSET,
         limit: int = PAGE_TASKS,
         omit_values: bool = False,
         max_value_bytes: int = ANY_VALUE_BYTES,
@@ -1258,20 +1282,24 @@ class AsyncClient:
         return await self._calls.reply("jobs", request, TaskPage)
 
     async def job_counts(
-        self, path: str = "", *, exact: str | Iterable[str] = (), limit: int = 1_000
+        self,
+        path: str | UnsetType = UNSET,
+        *,
+        exact: str | Iterable[str] | UnsetType = UNSET,
+        limit: int = 1_000,
     ) -> list[job_api.JobCounts]:
         """Count jobs by function and state: at and below ``path``, and of the functions in ``exact``; by default, all."""
-        request = job_api.JobCountsRequest(path=path, exact=as_list(exact), limit=limit)
+        request = job_api.JobCountsRequest(path=path, exact=_selector_list(exact), limit=limit)
         return (await self._calls.reply("job_counts", request, job_api.JobCountsReply)).functions
 
     async def cancel(
         self,
         *,
-        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
-        queue: str = "",
-        key: str = "",
-        path: str = "",
-        state: job_api.StateFilter = "",
+        id: str | Iterable[str] | UnsetType = UNSET,  # noqa: A002 - the field's name
+        queue: str | UnsetType = UNSET,
+        key: str | UnsetType = UNSET,
+        path: str | UnsetType = UNSET,
+        state: documents.JobState | UnsetType = UNSET,
         **filters: Unpack[Filters],
     ) -> list[job_api.ActionResult]:
         """Cancel jobs, workflows or tasks, even while they run, and return what has happened to each.
@@ -1281,16 +1309,16 @@ class AsyncClient:
         task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
         """
         request = job_api.CancelRequest(
-            ids=as_list(id), queue=queue, key=key, path=path, state=state, **_fields(filters)
+            ids=_selector_list(id), queue=queue, key=key, path=path, state=state, **_fields(filters)
         )
-        return (await self._all_pages(request)).results
+        return [] if request.ids == [] else (await self._all_pages(request)).results
 
     async def requeue(
         self,
-        path: str = "",
+        path: str | UnsetType = UNSET,
         *,
-        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
-        queue: str = "",
+        id: str | Iterable[str] | UnsetType = UNSET,  # noqa: A002 - the field's name
+        queue: str | UnsetType = UNSET,
         to: str = "",
         **filters: Unpack[Filters],
     ) -> int:
@@ -1308,7 +1336,9 @@ class AsyncClient:
                 requeued. In a queue, such tasks are skipped, unless no other task matches.
             NotFound: no task has one of the ids; the others were requeued.
         """
-        ids = as_list(id)
+        ids = _selector_list(id)
+        if ids == []:
+            return 0
         if bool(ids) == bool(path or queue):
             raise InvalidRequest("name a path or a dead-letter queue, or the ids of tasks")
         request = job_api.RequeueRequest(
@@ -1344,7 +1374,12 @@ class AsyncClient:
             request.cursor = reply.next
 
     async def delete_tasks(
-        self, path: str = "", *, queue: str = "", force: bool = False, **filters: Unpack[Filters]
+        self,
+        path: str | UnsetType = UNSET,
+        *,
+        queue: str | UnsetType = UNSET,
+        force: bool = False,
+        **filters: Unpack[Filters],
     ) -> int:
         """Delete unclaimed tasks, and return how many there were. The ``filters`` are as for :meth:`jobs`.
 
@@ -1377,7 +1412,7 @@ class AsyncClient:
         await enter_loop()  # the sleeps below need an event loop
         deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
         pause_s = MIN_POLL_S
-        while any(queue.tasks for queue in await self.queues(exact=queues)):
+        while any(queue.tasks for queue in await self.queues(exact=queues or UNSET)):
             if (left_s := deadline - self.clock.monotonic()) <= 0:
                 return False
             await self.clock.sleep(min(pause_s, left_s))
@@ -1481,7 +1516,9 @@ def _next_batch(inserts: Sequence[documents.Insert], start: int) -> list[documen
 def skipped_workflows(count: int, request: job_api.RequeueRequest) -> str:
     """Return the advice for the workflows of a requeue that only a fork can continue."""
     options = " ".join(f"--{name} {quoted(text)}" for name, text in request.filters().items())
-    fork = command_line("raftq fork", request.path or request.queue, options=options or "--all")
+    fork = command_line(
+        "raftq fork", request.path or request.queue or "", options=options or "--all"
+    )
     subject = "1 workflow" if count == 1 else f"{count} workflows"
     return f"{subject} cannot be requeued: no step would run again. Instead, run: {fork}"
 
@@ -1504,6 +1541,11 @@ def _fields(arguments: Mapping[str, Any]) -> dict[Any, Any]:
     if arguments.get("group", "") is None:  # a missing tenant must not select all tenants
         raise InvalidRequest("group is None: leave it out to select all groups")
     return {name: UNSET if value is None else value for name, value in arguments.items()}
+
+
+def _selector_list(names: Name | Iterable[Name] | UnsetType) -> list[Name] | UnsetType:
+    """Return a selector of one or several names as a list. An empty one stays empty."""
+    return UNSET if names is UNSET else as_list(names)
 
 
 def _group_filter(group: str | None) -> str | UnsetType:

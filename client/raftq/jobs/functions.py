@@ -276,7 +276,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Delete the schedule with this key, and return whether there was one. Runs that are already enqueued are kept.
 
         Raises:
-            InvalidRequest: you gave ``options(group=…)``, and the schedule has another group.
+            InvalidRequest: you gave ``options(group=…)``, and it is empty or None, or the schedule has another group.
         """
         return await bridge_of(self.app.client).arun(self._unscheduling(key))
 
@@ -311,7 +311,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def _unscheduling(self, key: str) -> Callable[..., Coroutine[Any, Any, bool]]:
         refuse_options(self._options.keys() - _SCHEDULE_OPTIONS, "a schedule", "leave it out")
-        key, group = stored_key(key), self._options.get("group", "")
+        key, group = stored_key(key), self._options.get("group", UNSET)
         return partial(AsyncClient.delete_schedule, function=self.queue, key=key, group=group)
 
 

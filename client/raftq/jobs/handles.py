@@ -25,6 +25,8 @@ from typing import (
     TypeVar,
 )
 
+from msgspec import UNSET
+
 from raftq.client.async_client import AsyncClient, send_action
 from raftq.client.sync_client import bridge_of
 from raftq.errors import (
@@ -224,7 +226,7 @@ class JobRef:
         """Send a request about this job. Return None if there is no such job, and raise ``InvalidRequest`` if it is refused."""
         self.check_is_sent()
         request.queue = self.function.queue
-        request.key, request.ids = (self.key, []) if self.is_by_key else ("", [self.id])
+        request.key, request.ids = (self.key, UNSET) if self.is_by_key else (UNSET, [self.id])
         try:
             (result,) = (await send_action(client, request)).results
         except (InvalidRequest, TooLarge):  # the id is untrusted input

@@ -118,7 +118,7 @@ def add_log_parts(
             name=post.name,
             id=post.id or UNSET,
             queue=post.queue or UNSET,
-            key=post.key,
+            key=post.key or UNSET,
             value=UNSET if post.value is UNSET else encode_json(post.value, max_value_bytes),
             signal_id=post.signal_id,
             by=post.by,

@@ -58,11 +58,14 @@ _NO_CREDENTIALS: Final = Credentials()
 def _target(spec: VerbSpec, fields: dict[str, Any]) -> str:
     """Return the path and the query string of a request that has no body."""
     path = spec.path.format(**{name: quote(fields.pop(name), safe="") for name in spec.path_fields})
-    parameters = {
-        name: str(value).lower() if isinstance(value, bool) else value
-        for name, value in fields.items()
-    }
+    parameters = {name: _parameter(value) for name, value in fields.items()}
     return f"{path}?{urlencode(parameters, doseq=True)}" if parameters else path
+
+
+def _parameter(value: object) -> object:
+    if value == []:  # without a parameter, an empty selector would select everything
+        return ""
+    return str(value).lower() if isinstance(value, bool) else value
 
 
 class HttpChannel:

@@ -10,16 +10,17 @@ Times are in ms since the epoch.
 
 from typing import Annotated, Final, Literal, TypeAlias
 
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import UNSET, Meta, Struct, field
 
 from raftq.wire.documents import (
     Document,
     ExactNames,
-    GroupFilter,
+    GroupName,
     Id,
     QueueName,
     QueuePath,
     Reply,
+    Selector,
     TopLevelReply,
 )
 from raftq.wire.open_sets import Open
@@ -30,14 +31,15 @@ from raftq.wire.open_sets import Open
 class FailuresRequest(Document):
     """Failed tasks by error, the most frequent errors first.
 
-    With ``retried``, the response is about tasks that have an error and will be retried. Their ``origin`` is empty.
+    With ``retried``, the response is about tasks that have an error and will be retried. Their ``origin`` is empty,
+    so leave it out of a filter that selects them.
     ``path`` selects the tasks that failed in a queue at or below it, or are in one now. With ``group``, only the
     tasks of that group count.
     """
 
-    path: QueuePath = ""
+    path: Selector[QueuePath] = UNSET
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
-    group: GroupFilter | UnsetType = UNSET
+    group: Selector[GroupName] = UNSET
     retried: bool = False
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
@@ -80,8 +82,8 @@ class FailureRequest(Document):
     """
 
     queue: QueueName
-    error: Annotated[str, Meta(max_length=200)] = ""
-    group: GroupFilter | UnsetType = UNSET
+    error: Selector[Annotated[str, Meta(max_length=200)]] = UNSET
+    group: Selector[GroupName] = UNSET
     retried: bool = False
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
@@ -128,7 +130,7 @@ class ProblemsRequest(Document):
     With ``queue``, the problems of all other queues are left out. Problems of nodes are always listed.
     """
 
-    queue: ExactNames = field(default_factory=list)
+    queue: Selector[ExactNames] = UNSET
 
 
 # In the order of urgency. Stuck workflows precede failures, because they will be dead-lettered unless someone acts.

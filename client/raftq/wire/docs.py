@@ -24,6 +24,7 @@ from raftq.wire.documents import (
     Namespace,
     Prefixes,
     Reply,
+    Selector,
     Target,
     TopLevelReply,
     WaitMs,
@@ -76,7 +77,7 @@ class DocsRequest(Document):
     """
 
     namespace: Namespace
-    id: Annotated[list[Id], Meta(max_length=1_000)] = field(default_factory=list)
+    id: Selector[Annotated[list[Id], Meta(max_length=1_000)]] = UNSET
     key: DocKey | UnsetType = UNSET
     key_start: DocKey = ""
     key_end: DocKey = ""
@@ -97,7 +98,7 @@ class NamespacesRequest(Document):
     """Namespaces by name: those that match any ``prefix`` or any ``exact`` name; without both, all. Sorted by name."""
 
     prefix: Prefixes = field(default_factory=list)
-    exact: ExactNames = field(default_factory=list)
+    exact: Selector[ExactNames] = UNSET
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 1_000
     consistency: Literal["linearizable", "stale"] = "linearizable"
 

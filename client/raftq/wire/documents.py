@@ -5,12 +5,21 @@ a request are refused, so that a typo is noticed. The value of a task is either 
 (``value_b64``, in Base64).
 """
 
-from typing import Annotated, Any, Final, Literal, TypedDict, get_args
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypedDict, TypeVar, get_args
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from raftq.wire.names import MAX_PAUSE_REASON_CHARS
 from raftq.wire.open_sets import Open
+
+T = TypeVar("T")
+
+Selector: TypeAlias = Annotated[T, Meta(min_length=1)] | UnsetType
+"""An optional string or list that narrows what a request lists or acts on: ``key: Selector[TaskKey] = UNSET``.
+
+Only a missing selector selects everything. An empty one is refused, because a computed list or an unset variable can be
+empty by accident. A selector with a fixed set of values is ``Literal[...] | UnsetType``, without "".
+"""
 
 Id = Annotated[str, Meta(min_length=1, max_length=64)]
 QueueName = Annotated[str, Meta(min_length=1, max_length=256)]
@@ -34,7 +43,8 @@ Headers = Annotated[dict[str, str], Meta(max_length=64)]
 Prefixes = Annotated[list[str], Meta(max_length=100)]
 MAX_BATCH_SIZE: Final = 1_000  # tasks
 MAX_CLAIM_QUEUES = 1_000
-ExactNames = Annotated[list[str], Meta(max_length=1_000)]
+ExactName = Annotated[str, Meta(min_length=1)]
+ExactNames = Annotated[list[ExactName], Meta(max_length=1_000)]
 Order = Literal["random", "fifo", "priority", "strict"]
 MAX_TASK_KEY_BYTES = 256
 TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*\Z")]
@@ -56,9 +66,7 @@ MAX_STATUS_BYTES = 32 * 1024
 JobState = Literal[
     "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "finished", "cancelled"
 ]  # fmt: skip
-TaskState = Literal[
-    "", "ready", "claimed", "delayed", "blocked", "retrying", "suspended", "scheduled"
-]
+TaskState = Literal["ready", "claimed", "delayed", "blocked", "retrying", "suspended", "scheduled"]
 Part = Literal[
     "insert", "change", "delete", "depend", "append", "trim", "emit",
     "doc_insert", "doc_change", "doc_delete", "doc_depend", "doc_lease", "doc_claim", "task",
@@ -384,7 +392,7 @@ class Post(Document):
     name: SignalName
     id: Id | UnsetType = UNSET
     queue: QueueName | UnsetType = UNSET
-    key: TaskKey = ""
+    key: Selector[TaskKey] = UNSET
     value: Raw | UnsetType = UNSET
     signal_id: Annotated[str, Meta(max_length=200)] = ""
     by: Annotated[str, Meta(max_length=200)] = ""
@@ -601,18 +609,17 @@ class RenewReply(TopLevelReply, kw_only=True):
 # --- tasks -------------------------------------------------------------------------------------
 
 
-# Elsewhere "" stands for the tasks without a group, so it must not select all.
-GroupFilter = Annotated[str, Meta(min_length=1, max_length=64)]
+GroupName = Annotated[str, Meta(max_length=64)]
 QueuePath = Annotated[str, Meta(max_length=258, pattern=r"^[^\x00]*\Z")]  # a name and "/*"
 
 
 class TaskFilter(Document):
     """The fields that select tasks in a listing or a bulk action. A missing one selects all."""
 
-    group: GroupFilter | UnsetType = UNSET
-    err: Annotated[str, Meta(max_length=4_096)] = ""
-    error: Annotated[str, Meta(max_length=4_096)] = ""
-    origin: Annotated[str, Meta(max_length=256)] = ""
+    group: Selector[GroupName] = UNSET
+    err: Selector[Annotated[str, Meta(max_length=4_096)]] = UNSET
+    error: Selector[Annotated[str, Meta(max_length=4_096)]] = UNSET
+    origin: Selector[Annotated[str, Meta(max_length=256)]] = UNSET
 
     def filters(self) -> dict[str, Any]:
         """Return those of these fields that are given."""
@@ -620,7 +627,7 @@ class TaskFilter(Document):
 
 
 class Filters(TypedDict, total=False):
-    """The fields of :class:`TaskFilter` as keyword arguments. A ``group`` that is None or empty is refused."""
+    """The fields of :class:`TaskFilter` as keyword arguments. An empty one is refused, and so is a ``group`` of None."""
 
     group: str
     err: str
@@ -649,12 +656,12 @@ class TasksRequest(TaskFilter):
     ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer together with their headers.
     """
 
-    queue: str = ""
-    claimant: str = ""
-    state: TaskState = ""
-    text: SearchText = ""
-    key: TaskKey = ""
-    id: Annotated[list[Id], Meta(max_length=1_000)] = []
+    queue: Selector[str] = UNSET
+    claimant: Selector[str] = UNSET
+    state: TaskState | UnsetType = UNSET
+    text: Selector[SearchText] = UNSET
+    key: Selector[TaskKey] = UNSET
+    id: Selector[Annotated[list[Id], Meta(max_length=1_000)]] = UNSET
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
     omit_values: bool = False
     max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
@@ -662,7 +669,7 @@ class TasksRequest(TaskFilter):
     cursor: Annotated[
         str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18}){0,2}|=[^\x00-\x20]{1,64})?\Z")
     ] = ""
-    after: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f]*\Z")] = ""
+    after: Selector[Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f]*\Z")]] = UNSET
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 

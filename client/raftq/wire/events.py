@@ -14,6 +14,7 @@ from raftq.wire.documents import (
     Id,
     Prefixes,
     Reply,
+    Selector,
     TopLevelReply,
     WaitMs,
 )
@@ -74,8 +75,8 @@ class EventsRequest(Document):
 
     after: Cursor = ""
     prefix: Prefixes = field(default_factory=list)
-    id: Annotated[list[Id], Meta(max_length=1_000)] = field(default_factory=list)
-    kind: Annotated[list[Kind], Meta(max_length=100)] = field(default_factory=list)
+    id: Selector[Annotated[list[Id], Meta(max_length=1_000)]] = UNSET
+    kind: Selector[Annotated[list[Kind], Meta(max_length=100)]] = UNSET
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 1_000
     wait_ms: WaitMs = 0
 
@@ -145,7 +146,7 @@ class TaskEventsReply(TopLevelReply, kw_only=True):
 class SeriesRequest(Document):
     """Throughput over the last hour, of one queue or of all queues that the caller can read."""
 
-    queue: str = ""
+    queue: Selector[str] = UNSET
 
 
 class SeriesReply(TopLevelReply, kw_only=True):
@@ -167,7 +168,7 @@ class DurationsRequest(Document):
     """
 
     prefix: Prefixes = field(default_factory=list)
-    exact: ExactNames = field(default_factory=list)
+    exact: Selector[ExactNames] = UNSET
     limit: Annotated[int, Meta(ge=1, le=100)] = 100
 
 

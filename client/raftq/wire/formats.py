@@ -92,7 +92,9 @@ def bad_field(reason: str, type_: type) -> MalformedError:
     field = path.removesuffix("`").removeprefix(".")
     name = field.rpartition(".")[2].partition("[")[0]
     limit, limit_name = 0, ""
-    if "unknown field" in message or message.startswith("Invalid enum value"):
+    if message.endswith(("` of length >= 1", "enum value ''")):
+        message = "must not be empty"
+    elif "unknown field" in message or message.startswith("Invalid enum value"):
         if allowed := _allowed_names(field, type_):
             message += f"; expected one of: {', '.join(allowed)}"
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):

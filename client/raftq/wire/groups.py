@@ -13,6 +13,7 @@ from raftq.wire.documents import (
     QueueName,
     QueuePath,
     Reply,
+    Selector,
     TopLevelReply,
 )
 from raftq.wire.open_sets import Open
@@ -67,8 +68,8 @@ class ResumeGroupRequest(Document):
     """
 
     group: Annotated[str, Meta(max_length=64)]
-    queue: Annotated[str, Meta(max_length=256)] = ""
-    path: QueuePath = ""
+    queue: Selector[Annotated[str, Meta(max_length=256)]] = UNSET
+    path: Selector[QueuePath] = UNSET
     claimant: Annotated[str, Meta(max_length=64)] = ""
     idempotency_key: IdempotencyKey = ""
 

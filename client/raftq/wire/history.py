@@ -9,10 +9,11 @@ from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from raftq.wire.documents import (
     Document,
-    GroupFilter,
+    GroupName,
     IdempotencyKey,
     QueuePath,
     Reply,
+    Selector,
     TimeMs,
     TopLevelReply,
 )
@@ -37,11 +38,11 @@ _Text = Annotated[str, Meta(max_length=1_024, pattern=_WITHOUT_NUL)]
 class Selection(Document):
     """The filters that a search and a deletion share. A record must match all that you give."""
 
-    queue: _Name = ""  # a queue's name, or a prefix followed by *
-    id: _Name = ""
-    key: _Text = ""
-    text: _Text = ""
-    group: GroupFilter | UnsetType = UNSET
+    queue: Selector[_Name] = UNSET  # a queue's name, or a prefix followed by *
+    id: Selector[_Name] = UNSET
+    key: Selector[_Text] = UNSET
+    text: Selector[_Text] = UNSET
+    group: Selector[GroupName] = UNSET
 
 
 class SearchRequest(Selection):
@@ -54,9 +55,9 @@ class SearchRequest(Selection):
     returns earlier attempts and steps. ``schedule`` selects the runs of the schedules with that key, which may be empty.
     """
 
-    path: QueuePath = ""
+    path: Selector[QueuePath] = UNSET
     schedule: _Text | UnsetType = UNSET
-    state: Literal["", "finished", "failed", "cancelled"] = ""
+    state: RecordState | UnsetType = UNSET
     since: TimeMs = 0
     until: TimeMs = 0
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
@@ -212,8 +213,8 @@ class StatsRequest(Document):
     ``path`` and ``queue`` are as in a search. Default: all queues that you may read.
     """
 
-    path: QueuePath = ""
-    queue: _Name = ""
+    path: Selector[QueuePath] = UNSET
+    queue: Selector[_Name] = UNSET
     since: TimeMs = 0
     hours: Annotated[int, Meta(ge=1, le=744)] = 1
 
@@ -251,7 +252,7 @@ class DeleteRequest(Selection):
     To delete all records of an app, write its path as ``/shop/*``.
     """
 
-    path: Annotated[QueuePath, Meta(min_length=1)] | UnsetType = UNSET
+    path: Selector[QueuePath] = UNSET
     idempotency_key: IdempotencyKey = ""
 
 

@@ -8,6 +8,7 @@ from raftq.wire.documents import (
     ANONYMOUS,
     Claimant,
     Document,
+    ExactName,
     Id,
     IdempotencyKey,
     JobState,
@@ -16,6 +17,7 @@ from raftq.wire.documents import (
     QueuePath,
     Reply,
     SearchText,
+    Selector,
     Task,
     TaskFilter,
     TaskKey,
@@ -29,7 +31,6 @@ MAX_IDS: Final = 1_000  # in one request
 FUNCTION_HEADER: Final = "raftq-function"  # names a function in a shared queue
 ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
 
-StateFilter: TypeAlias = Literal["", JobState]
 Outcome: TypeAlias = Literal[
     "cancelled", "cancel_requested", "deleted", "requeued", "unchanged", "refused", "not_found"
 ]
@@ -55,9 +56,9 @@ def is_under(queue: str, path: str) -> bool:
 class JobFilter(TaskFilter):
     """The fields that select jobs."""
 
-    queue: Annotated[str, Meta(max_length=256)] = ""
-    path: QueuePath = ""
-    state: StateFilter = ""
+    queue: Selector[Annotated[str, Meta(max_length=256)]] = UNSET
+    path: Selector[QueuePath] = UNSET
+    state: JobState | UnsetType = UNSET
     cursor: Annotated[
         str, Meta(pattern=r"^([0-9]{1,16}:[0-9]:[0-9][0-9-]{0,60}:[^\x00-\x20]{0,256})?\Z")
     ] = ""
@@ -75,7 +76,7 @@ class JobsRequest(JobFilter):
     Send ``next`` of a response as ``cursor``, with the same filter. A page can be empty without being the last one.
     """
 
-    text: SearchText = ""
+    text: Selector[SearchText] = UNSET
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     omit_values: bool = False
     max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31  # as in a list of tasks
@@ -95,10 +96,10 @@ class JobCountsRequest(Document):
     queues, as in a list of queues. So a function's counts can be incomplete if the limit is reached.
     """
 
-    path: QueuePath = ""
+    path: Selector[QueuePath] = UNSET
     prefix: Prefixes = field(default_factory=list)
     # Each function has three queues.
-    exact: Annotated[list[str], Meta(max_length=333)] = field(default_factory=list)
+    exact: Selector[Annotated[list[ExactName], Meta(max_length=333)]] = UNSET
     sort: QueueSort = "name"
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 1_000
     consistency: Literal["linearizable", "stale"] = "linearizable"
@@ -134,8 +135,8 @@ class JobCountsReply(TopLevelReply, kw_only=True):
 class ActionRequest(JobFilter):
     """The fields that a cancellation and a requeue share."""
 
-    ids: Annotated[list[Id], Meta(max_length=MAX_IDS)] = field(default_factory=list)
-    key: TaskKey = ""
+    ids: Selector[Annotated[list[Id], Meta(max_length=MAX_IDS)]] = UNSET
+    key: Selector[TaskKey] = UNSET
     before: TimeMs | UnsetType = UNSET
     max_results: Annotated[int, Meta(ge=0, le=MAX_IDS)] = MAX_IDS
     claimant: Claimant = ANONYMOUS
@@ -253,8 +254,8 @@ class DeleteTasksRequest(BulkRequest, kw_only=True):
     it has already deleted. With an idempotency key, the first page needs ``before``, so that a retry spares later tasks.
     """
 
-    queue: Annotated[str, Meta(max_length=256)] = ""
-    path: QueuePath = ""
+    queue: Selector[Annotated[str, Meta(max_length=256)]] = UNSET
+    path: Selector[QueuePath] = UNSET
 
 
 class MoveTasksRequest(BulkRequest, kw_only=True):

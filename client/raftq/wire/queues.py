@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
-from raftq.wire.documents import Document, ExactNames, Order, Prefixes, TopLevelReply
+from raftq.wire.documents import Document, ExactNames, Order, Prefixes, Selector, TopLevelReply
 from raftq.wire.names import Role
 from raftq.wire.open_sets import Open
 
@@ -18,7 +18,7 @@ class QueuesRequest(Document):
     """
 
     prefix: Prefixes = field(default_factory=list)
-    exact: ExactNames = field(default_factory=list)
+    exact: Selector[ExactNames] = UNSET
     sort: QueueSort = "name"
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 1_000
     consistency: Literal["linearizable", "stale"] = "linearizable"

@@ -9,10 +9,12 @@ from raftq.wire.documents import (
     Claimant,
     Document,
     DurationMs,
+    GroupName,
     IdempotencyKey,
     Priority,
     QueueName,
     QueuePath,
+    Selector,
     Task,
     TaskKey,
     TopLevelReply,
@@ -32,8 +34,8 @@ class SchedulesRequest(Document):
     filter. A page can be empty without being the last one.
     """
 
-    path: QueuePath = ""
-    group: Annotated[str, Meta(min_length=1, max_length=64)] | UnsetType = UNSET
+    path: Selector[QueuePath] = UNSET
+    group: Selector[GroupName] = UNSET
     key: TaskKey | UnsetType = UNSET
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     cursor: Annotated[str, Meta(pattern=r"^([0-9][0-9-]{0,60}:[^\x00-\x20]{1,256})?\Z")] = ""
@@ -100,7 +102,7 @@ class ScheduleRequest(Document, kw_only=True):
 
     queue: QueueName
     key: TaskKey = IN_CODE
-    group: Annotated[str, Meta(max_length=64)] = ""
+    group: Selector[GroupName] = UNSET
     claimant: Claimant = ANONYMOUS
     dry_run: bool = False
     idempotency_key: IdempotencyKey = ""
@@ -127,6 +129,7 @@ class SetScheduleRequest(ScheduleRequest, kw_only=True):
     """
 
     key: TaskKey  # without a default, so that no program replaces the schedule in code by accident
+    group: GroupName = ""  # that of the runs, so it is no selector
     schedule: Annotated[str, Meta(max_length=256)]
     timezone: Annotated[str, Meta(max_length=64)] = "UTC"
     arguments: Raw | UnsetType = UNSET

@@ -13,7 +13,7 @@ from raftq.wire.documents import (
     Claimant,
     Document,
     DurationMs,
-    GroupFilter,
+    GroupName,
     Headers,
     Id,
     IdempotencyKey,
@@ -21,6 +21,7 @@ from raftq.wire.documents import (
     Priority,
     QueuePath,
     Reply,
+    Selector,
     TaskKey,
     TimeMs,
     TopLevelReply,
@@ -85,9 +86,9 @@ class StartWorkflowReply(TopLevelReply, kw_only=True):
 class WorkflowSelection(Document):
     """One workflow: by ``id``, or by ``workflow`` and ``key``."""
 
-    workflow: Annotated[str, Meta(max_length=MAX_WORKFLOW_BYTES)] = ""
-    key: TaskKey = ""
-    id: Annotated[str, Meta(max_length=64)] = ""
+    workflow: Selector[Annotated[str, Meta(max_length=MAX_WORKFLOW_BYTES)]] = UNSET
+    key: Selector[TaskKey] = UNSET
+    id: Selector[Annotated[str, Meta(max_length=64)]] = UNSET
 
 
 class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
@@ -181,11 +182,11 @@ class WorkflowsRequest(WorkflowSelection):
     so none is skipped or repeated. A page can be short or empty without being the last one.
     """
 
-    path: QueuePath = ""
-    state: Literal["", WorkflowState] = ""
-    group: GroupFilter | UnsetType = UNSET
+    path: Selector[QueuePath] = UNSET
+    state: WorkflowState | UnsetType = UNSET
+    group: Selector[GroupName] = UNSET
     key_prefix: TaskKey = ""
-    signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    signal: Selector[Annotated[str, Meta(max_length=MAX_NAME_CHARS)]] = UNSET
     top_level: bool = False
     step: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
     limit: Annotated[int, Meta(ge=1, le=100)] = 50

@@ -5,9 +5,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.calls import in_workflow_body
@@ -110,10 +111,10 @@ class Workflow(JobFunction[P, R_co]):
     async def alist(
         self,
         *,
-        state: Literal["", WorkflowState] = "",
+        state: WorkflowState | UnsetType = UNSET,
         group: str | int | None = None,
         key_prefix: str = "",
-        signal: str = "",
+        signal: str | UnsetType = UNSET,
         limit: int = 100,
         cursor: str = "",
     ) -> WorkflowPage:
@@ -126,10 +127,10 @@ class Workflow(JobFunction[P, R_co]):
     def list(
         self,
         *,
-        state: Literal["", WorkflowState] = "",
+        state: WorkflowState | UnsetType = UNSET,
         group: str | int | None = None,
         key_prefix: str = "",
-        signal: str = "",
+        signal: str | UnsetType = UNSET,
         limit: int = 100,
         cursor: str = "",
     ) -> WorkflowPage:

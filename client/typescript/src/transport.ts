@@ -193,6 +193,10 @@ function encode(method: Method, path: string, fields: object) {
   if (method === "POST" || method === "PUT") return { method, path, waitMs, body: stringify(fields) };
   const query = new URLSearchParams();
   for (const [name, value] of Object.entries(fields)) {
+    // A query cannot express an empty list, and without it the request would select everything.
+    if (Array.isArray(value) && !value.length && !["prefix", "known_version"].includes(name)) {
+      throw new TypeError(`${name} has no value; omit the field if it should not restrict the request`);
+    }
     for (const item of [value ?? []].flat()) query.append(name, String(item));
   }
   return { method, path: query.size ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path, waitMs };

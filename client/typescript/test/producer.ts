@@ -150,6 +150,10 @@ export function producerTests(port: number): void {
       ];
       for (const call of calls) await assert.rejects(call, /TypeError: \w+ has no value/, `${call}`);
     }
+    await assert.rejects(client.request("GET", "/v1/queues", { exact: [] }), /TypeError: exact has no value/);
+    await assert.rejects(client.request("POST", "/v1/cancel", { queue, key: "" }), { code: "invalid" });
+    await assert.rejects(client.request("GET", "/v1/tasks", { queue, key: "" }), { code: "invalid" });
+    await client.request("GET", "/v1/queues", { prefix: [] });
     const { state, group, key } = await job.status();
     assert.deepEqual([state, group, key], ["waiting", "acme", "7"]);
   });

@@ -90,7 +90,7 @@ class Deletions:
         inserts = []
         for id_, order in orders.items():
             # A doc's key decides which prefix is charged; see ``docs.charged_name``.
-            doc_key = companion_queue(prefix_of(order.selection.queue), f"/{id_}")
+            doc_key = companion_queue(prefix_of(order.selection.queue or ""), f"/{id_}")
             inserts.append(op.DocInsert(NAMESPACE, doc_key, tenant, id_, value=json.encode(order)))
         outcome = await self._submit(space.with_caps(_modify(op.DocParts(inserts), header)))
         return [doc.id for doc in outcome.docs_inserted]

@@ -68,7 +68,7 @@ def filter_of(selection: Selection, outcome: int | None = None) -> Filter:
         add(f"outcome = {outcome} AND outcome > 0", f"outcome + 0 = {outcome}")
     elif outcome is not None:
         others.append(("outcome + 0 = 0", ()))
-    if selection.queue.endswith("*"):
+    if selection.queue and selection.queue.endswith("*"):
         others.append(in_queues([selection.queue]))
     elif selection.queue:
         add("queue = ?", "queue || '' = ?", selection.queue)
@@ -76,7 +76,7 @@ def filter_of(selection: Selection, outcome: int | None = None) -> Filter:
         others.append(("task_group = ?", [selection.group]))
     if selection.text:
         others.append(_may_have_text(selection.text))
-    return Filter(indexed, others, selection.text)
+    return Filter(indexed, others, selection.text or "")
 
 
 def in_queues(patterns: Sequence[str]) -> Condition:
@@ -129,7 +129,7 @@ def _task_may_have_text(text: str) -> Condition:
 
 def _task_has_text(record: Row, selection: Selection) -> SqlGenerator[bool]:
     """Return whether a row of a record's task has the selected text, so that a deletion would remove the record."""
-    if _has_text(record, selection.text):
+    if _has_text(record, selection.text or ""):
         return True
     filter_ = filter_of(replace(selection, id=record.id, queue=record.queue))
     before = None

@@ -75,7 +75,7 @@ class HistoryView:
         return wire.SearchReply(
             records=[_record(rows, with_steps=bool(request.id)) for rows in page],
             next="" if cursor is None else _cursor_text(*cursor),
-            gaps=_gaps(coverage, request.queue, readable, request.since, request.until),
+            gaps=_gaps(coverage, request.queue or "", readable, request.since, request.until),
             attempts=[*map(_attempt, attempts)],
         )
 
@@ -91,14 +91,14 @@ class HistoryView:
             generator, readable or [request.workflow or EVERYWHERE]
         )
         records = [_record([row], with_steps=False) for row in rows]
-        return records, position, _gaps(coverage, request.workflow, readable, since, 0)
+        return records, position, _gaps(coverage, request.workflow or "", readable, since, 0)
 
     async def statistics(self, request: wire.StatsRequest) -> wire.StatsReply:
         """Return counts and run times by period."""
         now_ms, period_ms = self._backend.now_ms(), request.hours * HOUR_MS
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
-        generator = search.statistics(request.queue, readable, since, period_ms, now_ms)
+        generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
         rows, coverage = await self._read(generator, ())  # deletions leave the statistics
         periods = [
             wire.Period(
@@ -109,7 +109,8 @@ class HistoryView:
             for at, outcome, ms, count in rows
         ]
         return wire.StatsReply(
-            periods=add_periods(periods), gaps=_gaps(coverage, request.queue, readable, since, 0)
+            periods=add_periods(periods),
+            gaps=_gaps(coverage, request.queue or "", readable, since, 0),
         )
 
     async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:
@@ -120,7 +121,7 @@ class HistoryView:
         )
         patterns = await self._deletable(request, has_filter=selection != wire.Selection())
         selections = {
-            f"{id_}-{at}" if at else id_: replace(selection, queue=it)
+            f"{id_}-{at}" if at else id_: replace(selection, queue=it or UNSET)
             for at, it in enumerate(patterns)
         }
         delete = partial(self._history.delete, selections, key, self._tenant, self._space)
@@ -136,7 +137,7 @@ class HistoryView:
                 raise Refusal(
                     "invalid", "path, queue, id, key, text or group must be given", field="path"
                 )
-            return [request.queue]
+            return [request.queue or ""]
         patterns = paths.permitted(
             self._readable_of(request) or (), self._grants, permissions.ADMIN
         )
@@ -160,12 +161,12 @@ class HistoryView:
         """Like :meth:`_readable`, but refuse a path of which the client may read nothing."""
         if request.queue and request.path:
             raise Refusal("invalid", "at most one of queue and path can be given", field="path")
-        readable = self._readable(request.queue, request.path or "")
+        readable = self._readable(request.queue, request.path)
         if request.path and not readable:
             raise refusal_of(forbidden(permissions.READ, request.path))
         return readable
 
-    def _readable(self, pattern: str, path: str) -> list[str] | None:
+    def _readable(self, pattern: str | UnsetType, path: str | UnsetType) -> list[str] | None:
         """Return the patterns that the client may read, of a path or of all; None for all that ``pattern`` matches."""
         if not path and covers(self._grants, permissions.READ, pattern or EVERYWHERE):
             return None

@@ -9,21 +9,23 @@ not added: ``shop`` is another queue than ``/shop``, and a deletion in one must 
 
 from collections.abc import Iterable
 
+from msgspec import UnsetType
+
 from raftq.wire.jobs import path_name
 from raftq_cluster.core.permissions import Grants, narrower
 from raftq_cluster.service.refusals import Refusal
 
 
-def name_of(path: str) -> str:
+def name_of(path: str | UnsetType) -> str:
     """Return the queue that a path itself names; "" for the root. Raises ``Refusal`` for a prefix such as ``/sh*``."""
-    if (name := path_name(path)).endswith("*"):
+    if (name := path_name(path or "")).endswith("*"):
         detail = "a path selects whole segments, so * can only follow its last slash, as in /shop/*"
         raise Refusal("invalid", detail, field="path")
     return name
 
 
-def patterns_of(path: str) -> list[str]:
-    """Return the patterns of the queues at and below a path; none for "". Raises as :func:`name_of`."""
+def patterns_of(path: str | UnsetType) -> list[str]:
+    """Return the patterns of the queues at and below a path; none without a path. Raises as :func:`name_of`."""
     name = name_of(path)
     return [it for it in (name, f"{name}/*") if it] if path else []
 

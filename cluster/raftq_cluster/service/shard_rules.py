@@ -96,7 +96,7 @@ def in_order_of(ids: Sequence[str], lists: Iterable[Iterable[Any]]) -> list[Any]
 
 def tasks(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
     """Merge lists of tasks."""
-    found = in_order_of(request.id, [reply.tasks for reply in replies])
+    found = in_order_of(request.id or (), [reply.tasks for reply in replies])
     is_paged = bool(request.cursor)  # a client asks for the first page with the cursor "0"
     # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
     limit = None if is_paged else request.limit

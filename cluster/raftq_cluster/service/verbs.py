@@ -199,7 +199,7 @@ async def _dry_run(service: ServiceApi, document: wire.ModifyRequest) -> Result:
 async def _queues(service: ServiceApi, document: queues.QueuesRequest) -> Result:
     by_size = document.sort == "tasks"
     kind = queries.LargestQueues if by_size else queries.Queues
-    query = kind(tuple(document.prefix), tuple(document.exact), document.limit)
+    query = kind(tuple(document.prefix), tuple(document.exact or ()), document.limit)
     answer = await service.read(query, stale=document.consistency == "stale")
     total, rows = answer.value if by_size else (None, answer.value)
     items = await convert_rows(rows, responses.queue_document)
@@ -244,13 +244,13 @@ async def _read_listing(
 ) -> tuple[int, list[TaskRow], str]:
     """Return the log index, the tasks, and the cursor of the next page; "" if there is none."""
     query = queries.Tasks(
-        document.queue,
-        document.claimant,
-        tuple(document.id),
+        document.queue or "",
+        document.claimant or "",
+        tuple(document.id or ()),
         document.limit,
         document.omit_values,
-        document.state,
-        document.key,
+        document.state or "",
+        document.key or "",
         document.max_value_bytes,
     )
     is_stale, wanted = document.consistency == "stale", listing.filter_of(document, document.text)
@@ -260,7 +260,7 @@ async def _read_listing(
         query = queries.Tasks(query.queue, query.claimant, (), query.limit, False, query.state)
     # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.
     if (document.cursor or document.after or any(wanted)) and not document.id:
-        page = TaskPage(query, document.cursor or FIRST_PAGE, document.after, wanted)
+        page = TaskPage(query, document.cursor or FIRST_PAGE, document.after or "", wanted)
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
         if wanted.text:  # the backend has not searched the large values
@@ -348,7 +348,7 @@ async def _long_poll(
     loop = asyncio.get_running_loop()
     deadline, is_over = loop.time() + document.wait_ms / 1_000, False
     if isinstance(document, docs.DocsRequest):
-        ids = {f"{document.namespace} {id_}" for id_ in document.id}
+        ids = {f"{document.namespace} {id_}" for id_ in document.id or ()}
     else:
         ids = {document.id}
     while True:
@@ -436,19 +436,20 @@ async def _reason(service: ServiceApi, document: diagnosis.ReasonRequest) -> Res
 
 async def _docs(service: ServiceApi, document: docs.DocsRequest) -> Result:
     check_namespace(document.namespace)
-    if document.wait_ms and not 0 < len(document.id) <= min(document.limit, docs.MAX_AWAITED_DOCS):
+    ids = document.id or ()
+    if document.wait_ms and not 0 < len(ids) <= min(document.limit, docs.MAX_AWAITED_DOCS):
         detail = f"to wait, give 1 to {docs.MAX_AWAITED_DOCS} ids, and no more than limit"
         raise Refusal("invalid", detail, field="wait_ms")
-    if len(document.known_version) not in (0, len(document.id)):
+    if len(document.known_version) not in (0, len(ids)):
         raise Refusal("invalid", "give one version for each id", field="known_version")
-    known = dict(zip(document.id, document.known_version, strict=False))
+    known = dict(zip(ids, document.known_version, strict=False))
 
     def unknown(rows: list[DocRow]) -> list[DocRow]:
         return [row for row in rows if row.version != known.get(row.id)] if known else rows
 
     query = queries.Docs(
         document.namespace,
-        tuple(document.id),
+        tuple(ids),
         none_if_unset(document.key),
         document.key_start,
         document.key_end,
@@ -464,7 +465,7 @@ async def _docs(service: ServiceApi, document: docs.DocsRequest) -> Result:
 
 
 async def _namespaces(service: ServiceApi, document: docs.NamespacesRequest) -> Result:
-    query = queries.Namespaces(tuple(document.prefix), tuple(document.exact), document.limit)
+    query = queries.Namespaces(tuple(document.prefix), tuple(document.exact or ()), document.limit)
     answer = await service.read(query, stale=document.consistency == "stale")
     items = await convert_rows(answer.value, lambda row: docs.NamespaceCounts(**row._asdict()))
     return answer.index, docs.NamespacesReply(namespaces=items)
@@ -487,7 +488,7 @@ async def _task_events(service: ServiceApi, document: events.TaskEventsRequest) 
 
 async def _series(service: ServiceApi, document: events.SeriesRequest) -> Result:
     view = service.events()
-    return view.index, view.statistics().series(document.queue)
+    return view.index, view.statistics().series(document.queue or "")
 
 
 async def _durations(service: ServiceApi, document: events.DurationsRequest) -> Result:
@@ -508,7 +509,7 @@ async def _failure(service: ServiceApi, document: diagnosis.FailureRequest) -> R
 
 
 async def _problems(service: ServiceApi, document: diagnosis.ProblemsRequest) -> Result:
-    index, problems = await find_problems(service, document.queue)
+    index, problems = await find_problems(service, document.queue or ())
     return index, diagnosis.ProblemsReply(problems=problems)
 
 

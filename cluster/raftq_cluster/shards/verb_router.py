@@ -109,7 +109,7 @@ class VerbRouter:
         """Return the shards that can have the data for a request."""
         owners, locator = self._router.owners, self._router.locator
         if rule.follows_log:
-            named = [locator.shard_to_read(id_, grants) for id_ in document.id]
+            named = [locator.shard_to_read(id_, grants) for id_ in document.id or ()]
             return [next(filter(None, [*named, *map(owners.of, document.prefix)]), owners.own)]
         path = paths.name_of(getattr(document, rule.by_path, ""))
         if queue := getattr(document, rule.by_queue, "") or path:
@@ -122,7 +122,9 @@ class VerbRouter:
         if id_ := getattr(document, rule.by_id, ""):
             shard = locator.shard_to_read(id_, grants)
             return [shard] if shard else owners.file.shards
-        return owners.matching(getattr(document, "exact", ()), getattr(document, "prefix", ()))
+        return owners.matching(
+            getattr(document, "exact", ()) or (), getattr(document, "prefix", ())
+        )
 
     async def _call_shard(
         self, shard: str, permissions: Principal | None, verb: Verb, document: Any
@@ -136,7 +138,7 @@ class VerbRouter:
     ) -> Result:
         """Wait for the replies of the shards, and merge them into one."""
         assert rule.merge is not None
-        ids = document.id if isinstance(document, TasksRequest) else ()
+        ids = (document.id or ()) if isinstance(document, TasksRequest) else ()
         responses: dict[str, Any] = await gather_responses(
             requests,
             is_partial=rule.may_be_partial or _is_stale(document),

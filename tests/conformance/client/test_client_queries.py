@@ -1,10 +1,12 @@
 """One suite over every way a client reaches a cluster: keys, renewals, questions and shorthands."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from raftq import (
+    DocInsert,
     Insert,
     InvalidRequest,
     NotFound,
@@ -315,3 +317,26 @@ async def test_events_report_history_of_task(client):
     assert sum((await client.series("q/a")).done) in {0, 1}  # its second may not be over
     (measured,) = await client.durations(exact="q/a")
     assert [times and times.tasks for times in (measured.waited_ms, measured.ran_ms)] == [1, 1]
+
+
+@pytest.mark.asyncio
+async def test_client_never_takes_an_empty_selector_for_all(client):
+    await client.modify(inserts=[Insert("emails", 1)], doc_inserts=[DocInsert("emails", "ada")])
+    assert await client.cancel(queue="emails", id=[]) == []
+    assert await client.requeue(queue="emails", id=[]) == 0
+    assert await client.tasks("emails", id=iter([])) == []
+    assert await client.docs("emails", id=[]) == []
+    for call in (
+        partial(client.cancel, queue="emails", key=""),
+        partial(client.cancel, queue="emails", id=""),
+        partial(client.delete_tasks, queue="emails", err=""),
+        partial(client.tasks, "emails", key=""),
+        partial(client.jobs, ""),
+        partial(client.queues, exact=[]),
+        partial(client.events, id=[]),
+        partial(client.events, kind=[]),
+        partial(client.delete_schedule, "/shop/report", "daily", group=""),
+    ):
+        with pytest.raises(InvalidRequest, match="must not be empty"):
+            await call()
+    assert len(await client.tasks("emails")) == 1

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
-from msgspec import Raw
+from msgspec import UNSET, Raw, UnsetType
 from tests.support.in_process.backend_subjects import NodeOverPostgres
 from tests.support.in_process.shard_pair import client_of
 from tests.support.postgres.nodes import person_at
@@ -47,7 +47,7 @@ class Site(NamedTuple):
         await self.client.delete(task)
         return task.id
 
-    async def values(self, path: str = "", **filters: Any) -> list[Any]:
+    async def values(self, path: str | UnsetType = UNSET, **filters: Any) -> list[Any]:
         return [it.value for it in (await self.client.search_history(path, **filters)).records]
 
 

@@ -5,6 +5,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 import pytest_asyncio
+from msgspec import UNSET, UnsetType
 from tests.support.in_process.services import ask, other_shard, postgres, started, token
 from tests.support.in_process.shard_pair import client_of
 
@@ -50,7 +51,7 @@ async def site(request: pytest.FixtureRequest) -> AsyncIterator[Site]:
         yield Site(service, admin)
 
 
-async def _jobs(client: AsyncClient, path: str, state: Any = "") -> set[str]:
+async def _jobs(client: AsyncClient, path: str | UnsetType, state: Any = UNSET) -> set[str]:
     return {work_queue_of(it.queue) for it in (await client.jobs(path, state=state)).tasks}
 
 
@@ -58,7 +59,7 @@ async def _counted(client: AsyncClient, path: str) -> set[str]:
     return {it.name for it in await client.job_counts(path) if it.waiting == it.failed == 1}
 
 
-async def _failures(client: AsyncClient, path: str) -> set[str]:
+async def _failures(client: AsyncClient, path: str | UnsetType) -> set[str]:
     return {it.origin for it in await client.failures(path)}
 
 
@@ -66,7 +67,7 @@ async def _workflows(client: AsyncClient, path: str) -> set[str]:
     return {it.workflow for it in await client.workflows(path=path)}
 
 
-async def _records(client: AsyncClient, path: str) -> set[str]:
+async def _records(client: AsyncClient, path: str | UnsetType) -> set[str]:
     return {it.queue for it in (await client.search_history(path)).records}
 
 
@@ -117,13 +118,13 @@ VERBS: Final[dict[str, Verb]] = {
     "workflows": listing(_workflows),
     "search_history": listing(_records),
     "history_stats": _in_statistics,
-    "cancel": change(lambda it, path: it.cancel(path=path), lambda it: _jobs(it, "", "waiting")),
-    "requeue": change(lambda it, path: it.requeue(path), lambda it: _failures(it, "")),
+    "cancel": change(lambda it, path: it.cancel(path=path), lambda it: _jobs(it, UNSET, "waiting")),
+    "requeue": change(lambda it, path: it.requeue(path), lambda it: _failures(it, UNSET)),
     "delete_tasks": change(
-        lambda it, path: it.delete_tasks(path, group=GROUP), lambda it: _failures(it, "")
+        lambda it, path: it.delete_tasks(path, group=GROUP), lambda it: _failures(it, UNSET)
     ),
     "delete_history": change(
-        lambda it, path: it.delete_history(path, group=GROUP), lambda it: _records(it, "")
+        lambda it, path: it.delete_history(path, group=GROUP), lambda it: _records(it, UNSET)
     ),
     "pause_group": change(
         lambda it, path: it.pause_group(path, GROUP), lambda it: _groups(it, "code")

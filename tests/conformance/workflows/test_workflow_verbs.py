@@ -474,10 +474,14 @@ async def test_workflows_pages_have_each_match_once(service):
         await ask(service, "start_workflow", workflow=ORDER, arguments={"number": number})
     async with client_of(service) as client, serving(worker := shop([]).worker(client=client)):
         await until(lambda: worker.stats.released == 7)
-    for signal, expected in (("", range(7)), ("*", range(7)), ("approved", (1, 3, 5))):
+    for filters, expected in (
+        ({}, range(7)),
+        ({"signal": "*"}, range(7)),
+        ({"signal": "approved"}, (1, 3, 5)),
+    ):
         numbers, cursor = [], ""
         while True:
-            page = await ask(service, "workflows", signal=signal, limit=2, cursor=cursor)
+            page = await ask(service, "workflows", **filters, limit=2, cursor=cursor)
             assert len(page.workflows) <= 2
             numbers += [it.arguments["number"] for it in page.workflows]
             if not (cursor := page.next):

@@ -25,9 +25,7 @@ DOC = Doc(
 def test_doc_list_filters_by_key_and_range():
     client = RecordingClient(docs=[DOC])
     ran = invoke(client, "doc", "list", "/ns", "--from", "a", "--before", "z", "--limit", "5")
-    assert client.asked("docs") == [
-        {"key": None, "key_start": "a", "key_end": "z", "id": (), "limit": 5}
-    ]
+    assert client.asked("docs") == [{"key": None, "key_start": "a", "key_end": "z", "limit": 5}]
     row = json.loads(ran.out)
     assert (row["id"], row["version"], row["value_b64"]) == ("d", 3, "/w==")
 

@@ -1,6 +1,7 @@
 """``--group`` selects one tenant's work in a function or an app, over the in-memory node."""
 
 import json
+import shlex
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -121,6 +122,22 @@ def test_command_passes_each_filter_and_refuses_an_empty_one(
 )
 def test_command_suggests_the_missing_slash_of_a_path(raftq: Raftq, words: str) -> None:
     assert "did you mean /shop?" in raftq(f"{words} shop").err
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "jobs ''", "jobs --text=", "workflows ''", "workflows --signal=", "failures ''", "failures --err=",
+        "task list '' --id a", "task list a --id=", "task list a --claimant=", "task list a --task-key=",
+        "task list a --after=", "schedules --path=", "queues --exact=", "doc list a --id=", "tail ''",
+        "cancel '' --all --yes", "requeue '' --all", "fork '' --all --yes", "rm /shop --queue= --group a --yes",
+        "get a --task-key=", "send a paid --task-key=",
+    ],
+)  # fmt: skip
+def test_command_refuses_an_empty_selector(queue: MemoryQueue[ManualClock], line: str) -> None:
+    ran = invoke(Opened(queue), *shlex.split(line))
+    assert ran.code == USAGE
+    assert "empty" in ran.err
 
 
 def test_schedules_rm_rejects_an_empty_path(queue: MemoryQueue[ManualClock]) -> None:

@@ -74,7 +74,7 @@ def test_schedules_add_lists_known_functions_for_unknown_one(monkeypatch):
     worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
     counts = [JobCounts(name="/shop/report"), JobCounts(name="orders")]
     client = RecordingClient(
-        workers=[worker], job_counts=lambda path, **_: [] if path else counts, schedules=[]
+        workers=[worker], job_counts=lambda path=None, **_: [] if path else counts, schedules=[]
     )
     told = invoke(client, "schedules", "add", "/shop/mial", "1h").err
     assert (

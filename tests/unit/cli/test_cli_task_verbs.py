@@ -431,7 +431,7 @@ def test_tasks_requires_queue_or_ids():
     assert invoke(client, "task", "list").code == 2
     invoke(client, "task", "list", "--id", "a", "--id", "b", "--claimant", "bob")
     assert client.calls == [
-        ("tasks", (), {"queue": "", "claimant": "bob", "id": ["a", "b"], "key": "", "limit": 100, "omit_values": True,
+        ("tasks", (), {"claimant": "bob", "id": ("a", "b"), "limit": 100, "omit_values": True,
                        "max_value_bytes": 262_144})
     ]  # fmt: skip
 

@@ -32,8 +32,9 @@ async def test_search_of_dependents_reveals_no_text_of_unreadable_task(
         await ask(node.service, "modify", inserts=first)
         blog = token(node.service, "blog", "all:/blog/*")
         await ask(blog, "modify", inserts=[follower("/blog/a", "pin-1 pin-2")] * 9)
+        place = {"queue": queue} if queue else {}
         right, wrong = [
-            await ask(blog, "tasks", queue=queue, after="report", text=guess)
+            await ask(blog, "tasks", **place, after="report", text=guess)
             for guess in ("pin-1", "pin-2")
         ]
         assert right == wrong

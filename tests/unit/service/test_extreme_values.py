@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pytest
 from aiohttp import ClientSession
-from msgspec import Raw, Struct, inspect, json
+from msgspec import UNSET, Raw, Struct, inspect, json
 from msgspec.structs import replace
 from tests.support.extreme_values import AN_OBJECT, Path, extremes, plain
 from tests.support.in_process.node import START_MS, ManualClock, http_server, listening
@@ -127,7 +127,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
 def cases_of(name: str) -> list[tuple[Path, bytes]]:
     type_ = inspect.type_info(STORED_FORMS.get(name) or VERBS[name].request)
     known = names_of("blog", NUMBER)
-    by_key = {"id": "", "workflow": known["queue"], "key": "k"}  # which a signal's ``start`` needs
+    by_key = {"id": UNSET, "workflow": known["queue"], "key": "k"}  # for a signal's ``start``
     return [
         (path, json.encode(replace(it, **by_key) if "WorkflowStart" in path else it))
         for path, it in extremes(type_, known)

@@ -53,11 +53,13 @@ def command(
     by_path = (filters := given(filters)) or everything
     if by_path and len(args) > 1:
         raise click.UsageError("Name one app or function with --all or a filter.")
-    tally, request = Tally(), CancelRequest(ids=list(args), dry_run=invocation.dry_run, **filters)
+    tally, request = Tally(), CancelRequest(dry_run=invocation.dry_run, **filters)
     with invocation.client() as client:
         if by_path:
-            request.ids, request.path = [], args[0]
+            request.path = args[0]
             _confirm(invocation, client, request)
+        else:
+            request.ids = list(args)
         tally.run(invocation, client, request)
         if not tally.outcomes:
             warn_if_unknown_path(invocation, client, args[0])

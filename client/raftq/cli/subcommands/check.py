@@ -20,6 +20,7 @@ import click
 
 from raftq.cli.commands import Subcommand
 from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.job_search import given
 from raftq.cli.option_types import DURATION
 from raftq.cli.terminal import echo
 from raftq.errors import RaftqError, UntrustedCertificate
@@ -235,7 +236,7 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
             findings.append(Finding(UNKNOWN, unchecked))
         return Report(findings, has_leader=False)
     try:
-        stats = client.queues(exact=list(queues), limit=_MAX_QUEUES)
+        stats = client.queues(**given({"exact": queues}), limit=_MAX_QUEUES)
         cluster_ms = client.time()
     except RaftqError as error:
         # A finding, such as a stalled disk on this node, may explain the error. The error is then only a warning.

@@ -13,6 +13,7 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
+from raftq.cli.job_search import given
 
 if TYPE_CHECKING:
     from raftq.model.docs import Doc
@@ -74,7 +75,12 @@ def list_docs(
     printer = invocation.printer
     with invocation.client() as client:
         docs = client.docs(
-            namespace, key=doc_key, key_start=key_start, key_end=key_end, id=ids, limit=limit
+            namespace,
+            key=doc_key,
+            key_start=key_start,
+            key_end=key_end,
+            limit=limit,
+            **given({"id": ids}),
         )
         now_ms = client.time() if printer.is_table else 0
         printer.rows(DOCS, docs, now_ms=now_ms)

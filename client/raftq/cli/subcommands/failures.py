@@ -8,7 +8,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import NOTHING, OK
 from raftq.cli.invocation import Invocation, connection_options, table_options
-from raftq.cli.job_search import filter_options
+from raftq.cli.job_search import filter_options, not_empty
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.terminal import echo, labelled
 
@@ -30,9 +30,13 @@ class _Selection(NamedTuple):
         self, client: "Client", *, retrying: bool, limit: int = MAX_ERRORS
     ) -> "list[Failure]":
         """Return the matching errors, the most frequent first."""
+        from msgspec import UNSET
+
         path, err, group = self
         # The node does not filter by the error, so that needs all errors.
-        found = client.failures(path, MAX_ERRORS if err else limit, group=group, retried=retrying)
+        found = client.failures(
+            path or UNSET, MAX_ERRORS if err else limit, group=group, retried=retrying
+        )
         return [it for it in found if err in it.error][:limit]
 
 
@@ -47,9 +51,15 @@ class _Selection(NamedTuple):
         "raftq failures emails --why --err 'Connection refused'",
     ),
 )
-@click.argument("path", default="")
+@click.argument("path", default="", callback=not_empty)
 @filter_options((), "group")
-@click.option("--err", default="", metavar="TEXT", help="Only errors that contain this text.")
+@click.option(
+    "--err",
+    default="",
+    callback=not_empty,
+    metavar="TEXT",
+    help="Only errors that contain this text.",
+)
 @click.option(
     "--why",
     is_flag=True,
@@ -133,9 +143,12 @@ def _report_retrying(invocation: Invocation, client: "Client", selection: _Selec
 
 def _explain(client: "Client", selection: _Selection, *, retrying: bool) -> "FailureReply | None":
     """Explain the most frequent of the selected errors. Return None if there is none."""
+    from msgspec import UNSET
+
     for failure in selection.failures(client, retrying=retrying):
         # A task that will be retried is still in its queue. A failed one is in a dead-letter queue, and came from origin.
         queue = failure.queue if retrying else failure.origin
         if queue:
-            return client.failure(queue, failure.error, group=selection.group, retried=retrying)
+            error = failure.error or UNSET
+            return client.failure(queue, error, group=selection.group, retried=retrying)
     return None

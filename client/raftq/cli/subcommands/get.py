@@ -13,6 +13,7 @@ from raftq.cli.columns import TASKS, task_state, value_text
 from raftq.cli.commands import Subcommand
 from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.job_search import not_empty
 from raftq.cli.terminal import echo, labelled, paragraphs
 from raftq.wire.command_line import command_line
 from raftq.wire.sizes import ANY_VALUE_BYTES, LARGE_BYTES
@@ -45,7 +46,12 @@ _LOGS_ADVICE: Final = 'lines need raftq.App(…, logs="INFO") and a logger whose
     ),
 )
 @click.argument("ids", nargs=-1, required=True, metavar="ID|KEY... | FUNCTION")
-@click.option("--task-key", default="", help="Show the latest task of FUNCTION with this key.")
+@click.option(
+    "--task-key",
+    default="",
+    callback=not_empty,
+    help="Show the latest task of FUNCTION with this key.",
+)
 @click.option("--value", "value_only", is_flag=True, help="Print only the value.")
 @click.option(
     "--history", is_flag=True, help="Show only the events of the tasks, even of deleted ones."

@@ -21,6 +21,7 @@ from raftq.cli.job_search import (
     given,
     is_function,
     is_listed,
+    not_empty,
     served_functions,
 )
 from raftq.cli.suggestions import warn_if_unknown_path
@@ -42,11 +43,11 @@ if TYPE_CHECKING:
         "raftq jobs /django --by-function",
     ),
 )
-@click.argument("path", default="")
+@click.argument("path", default="", callback=not_empty)
 @filter_options([*ACTIVE_STATES, *FINAL_STATES])
 @click.option(
     "--text",
-    default="",
+    callback=not_empty,
     metavar="TEXT",
     help="Only jobs with this text in their arguments or key, ignoring case; in any state, unless you name one.",
 )
@@ -131,7 +132,8 @@ def _list_jobs(
 def _matching(
     invocation: Invocation, client: "Client", path: str, **selection: Any
 ) -> Iterator["Task"]:
-    return find_jobs(invocation, client, path=path, max_value_bytes=LISTED_BYTES, **selection)
+    selection |= given({"path": path})
+    return find_jobs(invocation, client, max_value_bytes=LISTED_BYTES, **selection)
 
 
 def _report_retrying(
@@ -197,7 +199,8 @@ def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
 
     served = [name for name in served_functions(client) if not path or is_under(name, path)]
     rows = {name: JobCounts(name=name) for name in served}
-    rows |= {row.name: row for row in client.job_counts(path, limit=MAX_QUEUES)}
+    found = client.job_counts(**given({"path": path}), limit=MAX_QUEUES)
+    rows |= {row.name: row for row in found}
     counts = [rows[name] for name in sorted(rows) if is_listed(name, path)]
     if path and not counts:
         warn_if_unknown_path(invocation, client, path)

@@ -17,7 +17,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options
-from raftq.cli.job_search import find_jobs
+from raftq.cli.job_search import find_jobs, given
 from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
@@ -135,7 +135,8 @@ def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     """List the jobs of the table in the configuration file, or of all apps, as perfectqueue does."""
     prefix = f"/{config['table']}/" if "table" in config else ""
     with invocation.client() as client:
-        jobs = sorted(find_jobs(invocation, client, path=prefix), key=lambda job: job.at)
+        found = find_jobs(invocation, client, **given({"path": prefix}))
+        jobs = sorted(found, key=lambda job: job.at)
     for row in (HEADERS, *(_row(job, prefix) for job in jobs)):
         echo(ROW_FORMAT.format(*row))
     echo(f"{len(jobs)} entries.")

@@ -6,6 +6,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.job_search import given
 from raftq.wire.names import done_queue, role_of, work_queue_of
 
 MAX_QUEUES: Final = 100_000  # the most queues that one request can list
@@ -69,12 +70,11 @@ def command(
         return
     invocation = ctx.ensure_object(Invocation)
     printer = invocation.printer
+    names = given({"prefix": list(prefix), "exact": list(exact)})
     with invocation.client() as client:
-        queues = client.queues(prefix=list(prefix), exact=list(exact), sort=sort, limit=limit)
+        queues = client.queues(**names, sort=sort, limit=limit)
         if len(queues) == limit < MAX_QUEUES:  # there may be more
-            queues = client.queues(
-                prefix=list(prefix), exact=list(exact), sort=sort, limit=MAX_QUEUES
-            )
+            queues = client.queues(**names, sort=sort, limit=MAX_QUEUES)
         queues = [it for it in queues if everything or it.name in exact or not is_internal(it.name)]
         now_ms = client.time() if printer.is_table else 0  # only tables show ages
         printer.rows(QUEUES, queues[:limit], now_ms=now_ms, total=len(queues))

@@ -86,7 +86,7 @@ def _announce_steps(invocation: Invocation, client: "Client", ids: tuple[str, ..
 
 def _reject_queue_name(client: "Client", name: str) -> None:
     """Raise a usage error with a hint if ``name`` names a queue or an app instead of a task."""
-    if functions_under(client, name):
+    if name and functions_under(client, name):
         raise click.UsageError(
             f"{name} is a queue or an app, not a task. Add --all, or --err TEXT: raftq requeue {name} --all"
         )

@@ -14,7 +14,7 @@ from raftq.cli.invocation import (
     mutation_options,
     yes_option,
 )
-from raftq.cli.job_search import filter_options, given, refuse_workflows
+from raftq.cli.job_search import filter_options, given, not_empty, refuse_workflows
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.targets import TARGET_HELP
 
@@ -35,7 +35,9 @@ if TYPE_CHECKING:
     ),
 )
 @click.argument("args", nargs=-1, metavar="[TARGET... | PATH]")
-@click.option("--queue", metavar="QUEUE", help="Delete every task of this queue.")
+@click.option(
+    "--queue", callback=not_empty, metavar="QUEUE", help="Delete every task of this queue."
+)
 @click.option("--force", is_flag=True, help="Also delete workflows, without their compensations.")
 @filter_options()
 @claimant_option
@@ -78,9 +80,12 @@ def command(
         option = "--queue" if queue else "--group"
         raise click.UsageError(f"{option} deletes in many requests: leave out --idempotency-key.")
     with invocation.client() as client:
-        request = DeleteTasksRequest(queue=queue or "", force=force, **filters)
+        request = DeleteTasksRequest(force=force, **filters)
+        if queue:
+            request.queue = queue
+        else:
+            request.path = args[0]
         if group:
-            request.path = args[0] if args else ""
             return _purge_group(invocation, client, request)
         if queue:
             if not force:
@@ -103,7 +108,7 @@ def _purge_group(invocation: Invocation, client: "Client", request: "DeleteTasks
     from raftq.cli.job_actions import run_bulk
     from raftq.cli.reports import report_count
 
-    place, group = request.path or request.queue, request.group or ""
+    place, group = request.path or request.queue or "", request.group or ""
     found = run_bulk(invocation, client, replace(request, dry_run=True))
     if not (found.count or found.workflows or found.claimed):
         invocation.say(f"the group {group!r} has nothing to delete in {place}")
@@ -146,7 +151,7 @@ def _purge_queue(invocation: Invocation, client: "Client", request: "DeleteTasks
     from raftq.cli.job_actions import run_bulk
     from raftq.cli.reports import report_count
 
-    queue = request.queue
+    queue = request.queue or ""
 
     def count_deletable() -> int:
         """Count the tasks, and exclude from the request those that come later."""

@@ -17,6 +17,7 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
+from raftq.cli.job_search import given, not_empty
 from raftq.cli.option_types import DURATION, MOMENT
 from raftq.cli.terminal import echo
 
@@ -52,7 +53,11 @@ _SUBCOMMANDS: Final = {
     invoke_without_command=True,
 )
 @click.option(
-    "--path", default="", metavar="PATH", help="Only this function, or the apps at this path."
+    "--path",
+    default="",
+    callback=not_empty,
+    metavar="PATH",
+    help="Only this function, or the apps at this path.",
 )
 @click.option("--group", metavar="NAME", help="Only the schedules of this group.")
 @table_options
@@ -66,7 +71,7 @@ def command(ctx: click.Context, path: str, group: str | None) -> None:
         return
     invocation = ctx.ensure_object(Invocation)
     with invocation.client() as client:
-        _print_schedules(invocation, client, client.schedules(path, group=group))
+        _print_schedules(invocation, client, client.schedules(**given({"path": path}), group=group))
 
 
 @click.command(
@@ -323,7 +328,7 @@ def _apply(
         for it in schedules:
             with suppress(NotFound):
                 getattr(client, method)(
-                    it.queue, it.key, group=it.group, dry_run=invocation.dry_run
+                    it.queue, it.key, dry_run=invocation.dry_run, **given({"group": it.group})
                 )
     count = f"{len(schedules)} schedule{'' if len(schedules) == 1 else 's'}"
     invocation.say(f"dry run: {count} would be {done}" if invocation.dry_run else f"{count} {done}")

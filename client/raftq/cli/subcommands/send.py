@@ -7,6 +7,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import CONFLICT, ERROR, NOTHING, OK, OUTCOME_UNKNOWN
 from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.job_search import not_empty
 from raftq.cli.option_types import DURATION
 from raftq.cli.terminal import echo
 from raftq.wire.command_line import command_line
@@ -33,7 +34,10 @@ if TYPE_CHECKING:
     "--id", "signal_id", default="", help="Of signals with this name and id, only the first counts."
 )
 @click.option(
-    "--task-key", default="", help="Send it to the workflow of FUNCTION that has this key."
+    "--task-key",
+    default="",
+    callback=not_empty,
+    help="Send it to the workflow of FUNCTION that has this key.",
 )
 @click.option(
     "--start", metavar="JSON", help="If no workflow has the key, start one with these arguments."

@@ -8,6 +8,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.event_line import event_text
 from raftq.cli.invocation import Invocation, connection_options, output_option
+from raftq.cli.job_search import given
 from raftq.cli.terminal import echo
 
 if TYPE_CHECKING:
@@ -57,14 +58,13 @@ def command(
     """
     from raftq.errors import CursorExpired
 
+    filters = given({"prefix": prefix, "id": ids, "kind": kinds})
     cursor, printed = since, 0
     with suppress(KeyboardInterrupt), invocation.client(long_running=True) as client:
         while count is None or printed < count:
             limit = _MAX_BATCH_EVENTS if count is None else min(_MAX_BATCH_EVENTS, count - printed)
             try:
-                reply = client.events(
-                    after=cursor, prefix=prefix, id=ids, kind=kinds, wait=_WAIT_S, limit=limit
-                )
+                reply = client.events(after=cursor, wait=_WAIT_S, limit=limit, **filters)
             except CursorExpired as gone:
                 if since and cursor == since:  # the cursor in --since is too old
                     raise

@@ -6,6 +6,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.job_search import given, not_empty
 from raftq.cli.suggestions import warn_if_unknown_queue
 from raftq.wire.sizes import LISTED_BYTES
 
@@ -47,17 +48,28 @@ def command() -> None:
         "raftq task list --after 4x2k9f01",
     ),
 )
-@click.argument("queue", required=False, default="")
+@click.argument("queue", default="", callback=not_empty)
 @click.option(
-    "--claimant", default="", metavar="NAME", help="Only tasks that this claimant has claimed."
+    "--claimant",
+    callback=not_empty,
+    default="",
+    metavar="NAME",
+    help="Only tasks that this claimant has claimed.",
 )
 @click.option("--id", "ids", multiple=True, metavar="ID", help="Only these tasks; repeatable.")
 @click.option(
     "--task-key",
+    callback=not_empty,
     default="",
     help="Only the latest task with this key, even if it has failed or finished.",
 )
-@click.option("--after", default="", metavar="ID", help="Only tasks that wait for task ID to end.")
+@click.option(
+    "--after",
+    callback=not_empty,
+    default="",
+    metavar="ID",
+    help="Only tasks that wait for task ID to end.",
+)
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True)
 @click.option("--values", is_flag=True, help="Show the values of the tasks.")
 @table_options
@@ -84,11 +96,12 @@ def list_tasks(  # noqa: PLR0913 - one for each option
     if task_key and (ids or after):
         raise click.UsageError("--task-key cannot be used with --id or --after.")
     lists_whole_queue = not (ids or claimant or after or task_key)
+    selection = given({"queue": queue, "claimant": claimant, "id": ids, "key": task_key})
     printer = invocation.printer
     with invocation.client() as client:
         if after:  # not a cursor: it selects the tasks that wait for the task with this id
             tasks = client.page(
-                queue,
+                **selection,
                 after=after,
                 limit=limit,
                 omit_values=not values,
@@ -96,10 +109,7 @@ def list_tasks(  # noqa: PLR0913 - one for each option
             ).tasks
         else:
             tasks = client.tasks(
-                queue=queue,
-                claimant=claimant,
-                id=list(ids),
-                key=task_key,
+                **selection,
                 limit=limit,
                 omit_values=not values,
                 max_value_bytes=LISTED_BYTES,

@@ -8,7 +8,7 @@ from raftq.cli.columns import Column, TableLayout, truncate, value_text
 from raftq.cli.commands import Subcommand
 from raftq.cli.documents import Document, document_of, value_preview
 from raftq.cli.invocation import Invocation, connection_options, table_options
-from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, given
+from raftq.cli.job_search import ACTIVE_STATES, FINAL_STATES, filter_options, given, not_empty
 from raftq.cli.subcommands.history import say_what_is_missing
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.times import local_clock
@@ -62,11 +62,14 @@ _WORKFLOWS: Final = TableLayout(
         "raftq workflows --signal approval",
     ),
 )
-@click.argument("path", default="")
+@click.argument("path", default="", callback=not_empty)
 @filter_options([*ACTIVE_STATES, *FINAL_STATES], "group")
 @click.option("--key-prefix", metavar="TEXT", help="Only workflows whose key begins with this.")
 @click.option(
-    "--signal", metavar="NAME", help="Only workflows that wait for this signal; '*' for any."
+    "--signal",
+    callback=not_empty,
+    metavar="NAME",
+    help="Only workflows that wait for this signal; '*' for any.",
 )
 @click.option(
     "--limit",
@@ -90,10 +93,10 @@ def command(invocation: Invocation, /, path: str, *, children: bool, **filters: 
     PATH is the path of an app or function, such as /shop/order. A workflow that is no longer kept is listed while
     the job history has it. To see one in detail: raftq get ID, or raftq history --id ID.
     """
-    filters = given(filters)
+    filters = given({"path": path, **filters})
     filters["top_level"] = not (children or path or filters.keys() & {"key_prefix", "signal"})
     with invocation.client() as client:
-        page = client.workflows(path=path, **filters)
+        page = client.workflows(**filters)
         if path and not (page or client.workflows(path=path, limit=1)):
             warn_if_unknown_path(invocation, client, path)
         invocation.printer.rows(_WORKFLOWS, page)

@@ -55,6 +55,6 @@ async def delete_removed_schedules(
     without = {it.queue: it.app.path for it in functions if spec_of(it).config.schedule is None}
     for path in dict.fromkeys(without.values()):
         with suppress(PermissionDenied, TooLarge):
-            for stored in await client.schedules(path, key=IN_CODE):
+            for stored in await client.schedules(path or "/", key=IN_CODE):
                 if stored.queue in without and not stored.paused:
                     await client.delete_schedule(stored.queue)

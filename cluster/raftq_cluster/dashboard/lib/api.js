@@ -50,10 +50,13 @@ const keepPrecision = (_, value, context) => (
 )
 export const parse = (text) => JSON.parse(text, keepPrecision)
 
+// The node refuses a blank filter. An empty `schedule` is the one in code, and an empty `id` must not select all.
+const isOmitted = (name, value) => value === undefined || (value === '' && !['schedule', 'id'].includes(name))
+
 function urlOf(path, query) {
   const url = new URL(path, location.origin)
   for (const [name, values] of Object.entries(query)) {
-    for (const value of [values].flat()) if (value !== undefined) url.searchParams.append(name, value)
+    for (const value of [values].flat()) if (!isOmitted(name, value)) url.searchParams.append(name, value)
   }
   return url
 }

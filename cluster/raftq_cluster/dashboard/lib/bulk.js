@@ -14,7 +14,8 @@ const CANARY_SIZE = 10
 const POLL_MS = 1000
 
 // A selection is { ids }, { queue } for all its tasks, or a failure group. The last two can name a tenant, as `group`.
-const filterOf = ({ queue, origin, error, group }) => ({ queue, origin, error, group })
+// Tasks that will be retried have an empty origin, which is no filter.
+const filterOf = ({ queue, origin, error, group }) => ({ queue, origin: origin || undefined, error, group })
 const isWorkflow = (task) => task.kind === 'workflow' && !hasEnded(task)
 
 // What a dry run has found, or an action has done. results: only the first ones. workflows: those not deleted.

@@ -62,7 +62,7 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
         Refusal: ``task_not_found``, or an error of ``service.read``.
     """
     question = OneFailure(
-        request.queue, request.error, retried=request.retried, group=request.group or ""
+        request.queue, request.error or "", retried=request.retried, group=request.group or ""
     )
     answer = await service.read(question, stale=request.consistency == "stale")
     failure: Failure | None = answer.value

@@ -73,7 +73,7 @@ class StatisticsView:
 
     def durations(self, request: DurationsRequest) -> DurationsReply:
         """Return percentiles of how long the tasks of the requested queues waited and ran."""
-        prefixes, names = tuple(request.prefix), frozenset(request.exact)
+        prefixes, names = tuple(request.prefix), frozenset(request.exact or ())
 
         def is_wanted(queue: str) -> bool:
             is_named = not (prefixes or names) or queue in names or queue.startswith(prefixes)

@@ -72,11 +72,11 @@ class EventFilter(NamedTuple):
 
 def filter_of(request: EventsRequest) -> EventFilter:
     """Return the filter for the events that a request asks for."""
-    kinds = set(map(KINDS.index, request.kind)) or set(_ALL_BUT_COUNTS)
-    if request.id:
+    kinds = set(map(KINDS.index, request.kind or ())) or set(_ALL_BUT_COUNTS)
+    if ids := request.id or ():
         kinds.discard(COUNTS)  # counts are of no single task
-    id_ = msgpack.encode(request.id[0]) if len(request.id) == 1 else b""
-    return EventFilter(mask_of(kinds), tuple(request.prefix), frozenset(request.id), id_)
+    id_ = msgpack.encode(ids[0]) if len(ids) == 1 else b""
+    return EventFilter(mask_of(kinds), tuple(request.prefix), frozenset(ids), id_)
 
 
 class EventView:

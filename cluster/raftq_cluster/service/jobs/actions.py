@@ -117,7 +117,7 @@ class _Action(ABC):
     # --- selection --------------------------------------------------------------------------------
 
     async def _by_name(self) -> api.ActionReply:
-        names, queue = list(dict.fromkeys(self._request.ids)) or [""], self._request.queue
+        names, queue = list(dict.fromkeys(self._request.ids or [""])), self._request.queue or ""
         if self._request.key and not await self._allows(permissions.READ | self.permission, queue):
             raise refusal_of(forbidden(self.permission, queue))
         await self._apply(await self._find(names))
@@ -155,7 +155,7 @@ class _Action(ABC):
             return {"": current}
         query = wire.TasksRequest(id=list(names), limit=api.MAX_IDS, omit_values=True)
         for task in (await self._read("tasks", query)).tasks:
-            if request.queue in ("", task.queue, rules.function_of(task)):
+            if request.queue in (UNSET, task.queue, rules.function_of(task)):
                 found[task.id] = task
         return found
 
@@ -304,7 +304,7 @@ class _Action(ABC):
     def _key_of(self, step: _Step, attempt: int) -> str:
         """The first key is the request's own, so that a client can delete it, and its reuse is noticed."""
         key: str = self._request.idempotency_key
-        if not attempt and step.name in ("", *self._request.ids[:1]):
+        if not attempt and step.name in ("", *(self._request.ids or ())[:1]):
             return key
         return blake2b(json.encode([key, step.name, attempt]), digest_size=_KEY_BYTES).hexdigest()
 
@@ -360,7 +360,7 @@ def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:
 
 def _check(request: api.ActionRequest) -> None:
     check_claimant(request.claimant)
-    check_ids(request.ids, "ids")
+    check_ids(request.ids or [], "ids")
     if request.idempotency_key:
         check_key(request.idempotency_key)
     if request.queue:
@@ -502,7 +502,7 @@ class _Requeue(_Action):
 
     def _passes(self) -> Sequence[States]:
         state = self._request.state
-        if state not in ("", "failed", "retrying"):
+        if state not in (UNSET, "failed", "retrying"):
             raise Refusal(
                 "invalid", "a filter requeues only failed and retrying jobs", field="state"
             )

@@ -62,7 +62,7 @@ async def _delete_under(
         if number == MAX_PAGES or total.count >= BATCH_DELETES:
             break
         try:
-            part = replace(request, path="", queue=name, cursor=cursor)
+            part = replace(request, path=UNSET, queue=name, cursor=cursor)
             index, reply = await call(client, "delete_tasks", part)
         except Refusal as refusal:
             if not total.count or refusal.code == UNKNOWN:
@@ -115,7 +115,7 @@ class _Action:
         request: api.DeleteTasksRequest | api.MoveTasksRequest,
         modify_of: Callable[[Sequence[TaskRow]], op.Modify],
     ) -> None:
-        check_queue(request.queue, "queue")
+        check_queue(request.queue or "", "queue")
         check_claimant(request.claimant)
         self._client, self._request, self._modify_of = client, request, modify_of
         self._filter = filter_of(request)
@@ -125,7 +125,7 @@ class _Action:
         request, limit = self._request, min(batch_tasks, self._client.limits.max_operations)
         now_ms: int = (await self._client.read(queries.Time())).value
         reply, position, _ = _start(request, now_ms)
-        query = queries.Tasks(request.queue, "", (), limit, True)
+        query = queries.Tasks(request.queue or "", "", (), limit, True)
         for _batch in range(BATCHES):
             count = reply.count
             try:

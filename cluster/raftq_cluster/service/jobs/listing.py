@@ -7,7 +7,7 @@ page, and the scan at which the next page begins. Every page lists the queues ag
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
@@ -27,7 +27,7 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 
 Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
 """Executes the verb with this name."""
-States: TypeAlias = Sequence[api.StateFilter]
+States: TypeAlias = Sequence[wire.JobState]
 
 MAX_QUEUES: Final = 100_000  # under one path
 MAX_PAGES: Final = 20  # of tasks that one request examines
@@ -73,20 +73,26 @@ class _Scan(NamedTuple):
 
 def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
     """Return whether a task has the group, the origin and the error that a filter asks for, if it does."""
-    has_group = selection.group in (UNSET, task.group) and selection.origin in ("", task.origin)
-    return has_group and selection.err in task.err and selection.error in ("", task.error)
+    has_group = selection.group in (UNSET, task.group) and selection.origin in (UNSET, task.origin)
+    return (
+        has_group and (selection.err or "") in task.err and selection.error in (UNSET, task.error)
+    )
 
 
-def filter_of(document: wire.TaskFilter, text: str = "") -> TaskFilter:
+def filter_of(document: wire.TaskFilter, text: str | UnsetType = UNSET) -> TaskFilter:
     """Return a request's filter for a listing."""
-    return TaskFilter(**document.filters(), text=text)
+    return TaskFilter(**document.filters(), text=text or "")
 
 
 class Listing:
     """Reads the jobs that a filter selects, with the client's permissions."""
 
     def __init__(
-        self, call: Call, client: ServiceApi, selection: api.JobFilter, text: str = ""
+        self,
+        call: Call,
+        client: ServiceApi,
+        selection: api.JobFilter,
+        text: str | UnsetType = UNSET,
     ) -> None:
         self._filter = filter_of(selection, text)
         self._call, self._client, self._selection = call, client, selection
@@ -137,7 +143,7 @@ class Listing:
     ) -> tuple[list[wire.Task], str]:
         request = wire.TasksRequest(
             queue=scan.queue,
-            state=_TASK_STATES.get(scan.states[0], "") if len(scan.states) == 1 else "",
+            state=_TASK_STATES.get(scan.states[0], UNSET) if len(scan.states) == 1 else UNSET,
             cursor=position,
             limit=limit,
             omit_values=not with_values,
@@ -161,7 +167,7 @@ class Listing:
         with_failures: set[str] = set()  # a dead-letter queue can have any name
         if any("failed" in states for states in passes):
             name = self._selection.queue  # which need not be a valid path
-            path = self._selection.path or ("" if "*" in name else name)
+            path = self._selection.path or (UNSET if name and "*" in name else name)
             request = FailuresRequest(path=path, limit=_MAX_FAILURES)
             # A policy agent does not decide about failures, and the names only choose among the client's queues.
             reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
@@ -188,8 +194,10 @@ class Listing:
         return [queue for queue in queues if queue.role != "schedules"]
 
 
-async def queues_under(call: Call, client: ServiceApi, path: str) -> tuple[int, list[Queue]]:
-    """Return the log index and the readable queues at or below a path, by name; for "", those of all functions."""
+async def queues_under(
+    call: Call, client: ServiceApi, path: str | UnsetType
+) -> tuple[int, list[Queue]]:
+    """Return the log index and the readable queues at or below a path, by name; without one, those of all functions."""
     index, reply = await call(client, "queues", _queues_at(path, limit=MAX_QUEUES))
     if len(reply.queues) == MAX_QUEUES:
         detail = f"there are {MAX_QUEUES:,} queues or more: give a longer path"
@@ -199,9 +207,10 @@ async def queues_under(call: Call, client: ServiceApi, path: str) -> tuple[int, 
     return index, [it for it in reply.queues if api.may_be_function(it.function or it.name)]
 
 
-def _queues_at(path: str, **fields: Any) -> QueuesRequest:
+def _queues_at(path: str | UnsetType, *names: str, **fields: Any) -> QueuesRequest:
     patterns = paths.patterns_of(path)
-    return QueuesRequest(exact=patterns[:-1], prefix=[it[:-1] for it in patterns[-1:]], **fields)
+    exact = [*patterns[:-1], *names]
+    return QueuesRequest(exact=exact or UNSET, prefix=[it[:-1] for it in patterns[-1:]], **fields)
 
 
 def _states_in(queue: Queue, *, has_failures: bool) -> States:
@@ -236,11 +245,15 @@ async def job_counts(
     call: Call, client: ServiceApi, document: api.JobCountsRequest
 ) -> tuple[int, api.JobCountsReply]:
     """Return the counts of each function's queues as one item."""
+    names = [name for function in document.exact or () for name in queues_of(function)]
     request = _queues_at(
-        document.path, sort=document.sort, limit=document.limit, consistency=document.consistency
+        document.path,
+        *names,
+        sort=document.sort,
+        limit=document.limit,
+        consistency=document.consistency,
     )
     request.prefix += document.prefix
-    request.exact += [name for function in document.exact for name in queues_of(function)]
     index, reply = await call(client, "queues", request)
     functions: dict[str, api.JobCounts] = {}
 

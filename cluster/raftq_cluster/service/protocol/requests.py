@@ -309,7 +309,7 @@ def _check_settings(
 
 def _queue_of_group(document: ResumeGroupRequest) -> str:
     """Check a request about a group, and return its queue, or its path as ``NAME`` or ``NAME/*``."""
-    if bool(document.queue) == bool(document.path) or document.queue.endswith("*"):
+    if bool(document.queue) == bool(document.path) or (document.queue or "").endswith("*"):
         raise Refusal("invalid", "give either a path or the name of one queue", field="path")
     name = document.queue or paths.name_of(document.path)
     if not name:  # the root spans shards
@@ -318,7 +318,7 @@ def _queue_of_group(document: ResumeGroupRequest) -> str:
     check_group(document.group)
     if document.claimant:
         check_claimant(document.claimant)
-    return f"{name}/*" if document.path.endswith("*") else name
+    return f"{name}/*" if document.path and document.path.endswith("*") else name
 
 
 def configure_group_of(_service: Builder, document: ConfigureGroupRequest) -> op.ConfigureGroup:

@@ -64,14 +64,14 @@ def _emits_of(documents: list[wire.Emit]) -> list[op.Emit]:
 
 
 def _post_of(document: wire.Post, path: str) -> op.Post:
-    id_, queue = document.id or "", document.queue or ""
-    if bool(id_) == bool(document.key) or (document.key and not queue):
+    id_, queue, key = document.id or "", document.queue or "", document.key or ""
+    if bool(id_) == bool(key) or (key and not queue):
         raise Refusal("invalid", "give either id, or queue and key", field=path)
     if id_:
         check_id(id_, f"{path}.id")
     if queue:
         check_queue(queue, f"{path}.queue")
-    check_task_key(document.key, f"{path}.key")
+    check_task_key(key, f"{path}.key")
     value = b""
     if not isinstance(document.value, UnsetType):
         value = _json_of(document.value, f"{path}.value")
@@ -81,7 +81,7 @@ def _post_of(document: wire.Post, path: str) -> op.Post:
                 json.decode(value)
         except MsgspecError as error:
             raise Refusal("invalid", str(error), field=f"{path}.value") from None
-    return op.Post(id_, queue, document.key, document.name, value, document.signal_id, document.by)
+    return op.Post(id_, queue, key, document.name, value, document.signal_id, document.by)
 
 
 def check_payload(text: bytes, field: str) -> None:

@@ -127,7 +127,7 @@ class Store:
             request = wire.TasksRequest(queue=function, key=selection.key)
             task = next(iter((await self.ask("tasks", request)).tasks), None)
         else:
-            task = await self.by_id(selection.id)
+            task = await self.by_id(selection.id or "")
         if task is None or task.kind != "workflow":
             return None
         own = work_queue_of(task.queue)
@@ -277,8 +277,8 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Opera
     _check_selection(document)
     meta = _object(document.meta, "meta")
     post = wire.Post(
-        id=document.id or UNSET,
-        queue=document.workflow or UNSET,
+        id=document.id,
+        queue=document.workflow,
         key=document.key,
         name=document.name,
         value=message_value(Raw(json.encode(document.value)), None if meta == b"{}" else Raw(meta)),
@@ -289,7 +289,7 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Opera
         posts=[post], claimant=document.claimant, idempotency_key=document.idempotency_key
     )
     if document.start is not UNSET:
-        if not document.key:
+        if not (document.workflow and document.key):
             raise Refusal("invalid", "start needs workflow and key instead of id", field="start")
         modify.inserts = [_insert_of(document.start, document.workflow, document.key)]
     return _operation_of(service, modify)
@@ -322,7 +322,13 @@ async def fork(
     The fork's id is a hash of the request and its idempotency key. That is how a retry finds it.
     """
     store = Store(call, client)
-    names = [document.id, document.workflow, document.key, document.step, client.tenant]
+    names = [
+        document.id or "",
+        document.workflow or "",
+        document.key or "",
+        document.step,
+        client.tenant,
+    ]
     names.append(document.idempotency_key or client.new_id())
     new_id = blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
     id_ = ""
@@ -346,7 +352,7 @@ async def fork(
 async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -> str:
     """Return the id of the fork for a request. Insert it as ``id_``, unless an earlier request has."""
     old = await store.find(request, permissions.CHANGE)
-    if function := request.workflow if old is None else work_queue_of(old.queue):
+    if function := (request.workflow or "") if old is None else work_queue_of(old.queue):
         await store.require(permissions.INSERT, function)
     if old is None:
         raise _not_found(request)
@@ -360,7 +366,7 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
     now_ms = (await store.ask("time", wire.TimeRequest())).now
     origin = ForkOf(old.id, request.step, standing_of(old))
     plan = await store.interpret(old, partial(plan_fork, old, origin, id_, now_ms))
-    latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
+    latest = wire.TasksRequest(queue=function, key=old.key, omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks[-1:] if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")

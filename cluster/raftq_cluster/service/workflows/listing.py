@@ -65,7 +65,7 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
 
 async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, WorkflowsReply]:
     """Return the log index and a page of the list. Raises ``Refusal``: ``forbidden``, or what a read raises."""
-    function, path = request.workflow, paths.name_of(request.path)
+    function, path = request.workflow or "", paths.name_of(request.path)
     if function and not await client.allows(permissions.READ, function):
         raise refusal_of(forbidden(permissions.READ, function))
     # The permission on a function includes its dead-letter and done queues.
@@ -77,7 +77,7 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
         names = [name for name in names if await client.allows(permissions.READ, name)]
     before = _parse(request.cursor) if request.cursor else _FIRST
     stored = await _stored(node, request, names, before)
-    if request.signal or request.state not in ("", *ENDED_STATES):
+    if request.signal or request.state not in (UNSET, *ENDED_STATES):
         return index, stored
     since = _parse(stored.next)[0] if stored.next else 0
     history = (node if function else await _reader_of(client, path)).history()
@@ -109,12 +109,12 @@ async def _stored(
     before: Position,
 ) -> WorkflowsReply:
     """Return a page of the workflows in the store."""
-    signal = request.signal
+    signal = request.signal or ""
     query = queries.Workflows(
         tuple(functions),
         before,
         request.limit + 1,  # to know whether there are more
-        request.state,
+        request.state or "",
         request.group or "",
         request.key_prefix,
         b"" if not signal else b"{" if signal == ANY_SIGNAL else json.encode(signal),
