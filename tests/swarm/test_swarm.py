@@ -543,7 +543,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "groups always take turns": (
         Queue.is_round_robin,
-        "self.started_unheld > 0",
+        "self.batch_size > 1",
         "True",
         "a claim differs from the model",
         121,

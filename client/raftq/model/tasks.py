@@ -230,7 +230,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         as ``{"value": 7}``, up to the size of a value. A done queue keeps it. ``job_header`` replaces the whole header.
 
         ``snooze`` holds back the task's ``"group"`` or ``"queue"`` for the ``delay``, as the ``scope`` of
-        :class:`~raftq.Snooze` does. You must have claimed the task.
+        :class:`~raftq.Snooze` does. ``"job"`` sends the task to the back of an ordered queue, even if the ``delay`` is 0.
+        You must have claimed the task.
 
         ``max_batch`` is the size of the largest batch that the task may join until it moves; 0 means any.
         """

@@ -35,7 +35,7 @@ Attempt = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Namespace = Annotated[str, Meta(min_length=1, max_length=1_024)]
 DocKey = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00]*\Z")]
 DocLeaseMs = Annotated[int, Meta(ge=0, le=7 * 86_400_000)]  # a lease; 0 releases the lock
-SnoozeScope = Literal["", "group", "queue"]
+SnoozeScope = Literal["", "job", "group", "queue"]
 PauseReason = Annotated[str, Meta(max_length=MAX_PAUSE_REASON_CHARS)]
 IdempotencyKey = Annotated[str, Meta(max_length=128)]
 Headers = Annotated[dict[str, str], Meta(max_length=64)]
@@ -272,8 +272,10 @@ class Change(Document):
     journal, only a cancellation refuses it. ``status`` stores up to 32 KiB of JSON beside the task's logs. ``result`` is as in
     a delete. If ``queue`` is a done queue, the task also keeps it until it is requeued, and an invalid one is refused.
 
-    With ``snooze``, no task of this task's group, or of its whole queue, can be claimed for ``delay_ms``, but at most a
-    day. The change must release a task that you have claimed. ``snooze_reason`` explains the wait to operators.
+    In an ordered queue, a released task keeps its place, unless it gets a delay, a higher ``attempt`` or a ``snooze``.
+    The ``snooze`` ``job`` only sends it to the back. With ``group`` or ``queue``, the task is ready at once, but no task of
+    its group or its whole queue can be claimed for ``delay_ms``, and at most a day. A change with ``snooze`` must release a
+    task that you have claimed. ``snooze_reason`` explains the wait to operators.
 
     With ``max_batch``, the task joins only batches of up to that size, until it moves or a change gives 0. Halve it after a
     batch has failed, to find the task that is at fault.

@@ -48,7 +48,7 @@ MAX_LEASE_MS: Final = 7 * 86_400_000
 SUSPECT_EXPIRED_LEASES: Final = 2
 ENDED_LEASE_MS: Final = 1  # a change with this lease ends it, and its ``err`` says why
 MAX_EXPIRED_LEASES: Final = 10  # the default limit; so many suggest that a task crashes its workers
-MAX_SNOOZE_MS: Final = 86_400_000  # of a group or queue; the task itself can be snoozed for longer
+MAX_SNOOZE_MS: Final = 86_400_000  # of a group or queue; a single task can be snoozed for longer
 MAX_PAUSE_REASON_CHARS: Final = 200
 # A failed child of a workflow ends like a cancelled task, with one of these reason codes.
 FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")

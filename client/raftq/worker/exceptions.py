@@ -59,7 +59,8 @@ class NoCompatibleCode(CannotContinue):
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure.
 
-    With ``scope="group"``, no worker starts another job of its group in its queue until then, but for at most a day.
+    The job then waits behind those that are ready, unless the order is ``strict``, or ``delay`` is 0 and the worker is stopping.
+    With ``scope="group"``, its whole group waits with it in its queue, but at most a day, or until an operator resumes it.
     ``scope="queue"`` holds back the whole queue. ``reason``, of which 200 bytes are kept, tells operators why.
     In a workflow's step, it snoozes only that step, whatever its ``scope``.
     """

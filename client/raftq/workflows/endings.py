@@ -212,6 +212,7 @@ class Endings:
         change = self._task.change(
             delay=0, value=call.value, job_header=header, attempt=0, err="", status=wire.Waits()
         )
+        change = replace(change, snooze="job")  # or an endless loop of restarts would stay first
         # Unread signals go into the journal. In the header, a client that may insert tasks could forge them.
         events, entries = machine.carried(), []
         while count := count_fitting(events):

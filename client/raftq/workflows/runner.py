@@ -108,6 +108,7 @@ class Runner:
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._is_cached = False  # whether the machine outlives this claim
         self._refusal = ""  # why children are still pending
+        self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
         self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
         self._reported: wire.Waits | None = None  # during this claim
         self._progress = status.progress_of(task)  # the last that was claimed or reported
@@ -365,7 +366,9 @@ class Runner:
 
     def _only_waits(self, command: Command, now_ms: int) -> bool:
         if command.kind not in CHILD_KINDS:
-            return command.at > now_ms and not command.must_stop
+            # Even a snooze of zero gives up the slot, which a step that polls would otherwise keep.
+            is_delayed = command.at > now_ms or command.number in self._snoozed
+            return is_delayed and not command.must_stop
         must_cancel = command.must_stop and command.number not in self._handled
         return bool(command.row.child) and not must_cancel
 
@@ -744,6 +747,8 @@ class Runner:
     def _end_attempt(self, output: Output, event: Any) -> None:
         """If the store is full or the task is lost, the step stays open, as when its entry is refused."""
         self._end_command(event)
+        if isinstance(event, wire.Retry) and not event.error:
+            self._snoozed.add(event.number)
         if command := self._with_expendable_result(event):
             self._journal.unstored_attempts[command.number] = name_of_attempt(command)
         if not self._attempts:

@@ -322,7 +322,9 @@ export class Run {
     const { error, code = error instanceof Reject ? "rejected" : undefined } = outcome;
     if (error instanceof Snooze) {
       const reason = snoozeReason(error);
-      const scope = error.scope === "job" ? {} : { snooze: error.scope, snooze_reason: reason };
+      // Without a delay or a snooze, a job keeps its place. That is for one that a deploy interrupts.
+      const isHandover = error.scope === "job" && this.#services.options.stop?.aborted;
+      const scope = isHandover ? {} : { snooze: error.scope, snooze_reason: reason };
       // A job that has saved its progress continues from there, so its output stays valid.
       const keepsOutput = this.#progress?.isStored && !this.#output.error;
       return {

@@ -96,11 +96,28 @@ export function workerTests(port: number): void {
   test("Snooze can hold back a group", async () => {
     const snooze = new Snooze(600_000, { scope: "group", reason: "over\nquota ".repeat(50) });
     const { job, queue } = await runOne((_, { group }) => group === "acme" && Promise.reject(snooze));
-    await reaches(job, "scheduled");
+    await reaches(job, "waiting");
     const held = await client.enqueue(queue, {}, { group: "acme" });
     await (await client.enqueue(queue, {}, { group: "other", ...kept })).result();
     assert.ok(!(await taskOf(held)).claims);
   });
+
+  for (const isStopping of [false, true]) {
+    test(`a snooze of zero ${isStopping ? "keeps its place while the worker stops" : "goes to the back"}`, async () => {
+      const queue = newQueue();
+      await client.request("PUT", "/v1/settings", { pattern: queue, order: "fifo", max_running: 1 });
+      await client.enqueueMany(queue, numbered(2));
+      const runs: number[] = [];
+      const handler: Handler = ({ n }) => {
+        if (runs.push(n) > 1) return;
+        if (isStopping) void worker.stop().then(() => startWorker(client, queue, handler));
+        throw new Snooze(0);
+      };
+      const worker = startWorker(client, queue, handler, { concurrency: 1 });
+      await until(() => runs.length === 3);
+      assert.deepEqual(runs, isStopping ? [0, 0, 1] : [0, 1, 0]);
+    });
+  }
 
   test("a result that cannot be stored fails only its own job, without a retry", async () => {
     const queue = newQueue();

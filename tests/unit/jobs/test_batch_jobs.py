@@ -332,8 +332,11 @@ def test_strict_order_runs_jobs_after_failed_one_again_without_attempt(app, jobs
 def test_strict_order_ends_call_before_job_that_leaves(app, jobs):
     work, calls = define(app, order="strict", per_group=True)
     work.enqueue(0)
-    app.client.put(work.queue, {"item": "text"})
+    incompatible = app.client.put(work.queue, {"item": "text"})
     work.enqueue(2)
+    jobs.advance()
+    assert calls == [[0]]
+    app.client.cancel(id=[incompatible.id])
     jobs.advance()
     assert calls == [[0], [2]]
 

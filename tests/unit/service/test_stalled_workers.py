@@ -243,4 +243,4 @@ async def test_backlog_is_reported_if_every_run_snoozes_the_queue(node: Node) ->
         part = {"id": task.id, "version": task.version, "delay_ms": 20_000, "snooze": "queue"}
         await ask(node.service, "modify", claimant="w", changes=[part])
     (problem,) = (await find_problems(node.service))[1]
-    assert (problem.kind, problem.tasks, "snoozed" in problem.why) == ("queue_backlog", 25, True)
+    assert (problem.kind, problem.tasks, "snoozed" in problem.why) == ("queue_backlog", 26, True)

@@ -30,7 +30,8 @@ def lease_batch(
     """Claim the next batch of a queue, which must have one. It ends with the task that reaches ``max_bytes``."""
     state.save_queue(queue)
     if queue.woken():  # a started workflow has a slot of its own already
-        twin = queue.use_groups().next_group(may_start=False, is_round_robin=True)
+        is_round_robin = queue.is_round_robin(state.now_ms)
+        twin = queue.use_groups().next_group(may_start=False, is_round_robin=is_round_robin)
         return [lifecycle.lease(state, queue, claimant, lease_ms, batch=twin).row()]
     members = take_members(state, queue, max_bytes)
     state.seq += 1  # the batch's number, which stays unique after an import or a move

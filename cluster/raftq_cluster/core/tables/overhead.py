@@ -10,7 +10,7 @@ from raftq_cluster.core.field_types import expires_ms_of, key_of
 from raftq_cluster.core.tables.task_fields import SharedFields, has_only_common_keep
 
 # Of a task.
-WORK_BYTES: Final = 200  # it was claimed or changed
+WORK_BYTES: Final = 220  # it was claimed or changed
 REFERENCE_BYTES: Final = 80  # its value is on disk
 BLOCKED_BYTES: Final = 350  # it has links
 LOGS_BYTES: Final = 520  # it has logs
@@ -26,8 +26,9 @@ _WIDE_TEXT_FACTOR: Final = 3
 
 # Of what tasks can share.
 QUEUE_BYTES: Final = 1_870
-GROUPED_QUEUE_BYTES: Final = 950  # in addition, once the queue has had a task with a group
-GROUP_BYTES: Final = 1_100  # with the index of an order
+GROUPED_QUEUE_BYTES: Final = 1_400  # in addition, once the queue has had a task with a group
+GROUP_BYTES: Final = 1_200  # with the index of an order
+DEBT_BYTES: Final = 250  # a group without tasks that has had more than its share; see ``shares``
 PAUSE_BYTES: Final = 700
 PLAN_BYTES: Final = 400
 AWAITED_BYTES: Final = 250  # a task that others wait for
