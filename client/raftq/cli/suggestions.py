@@ -75,10 +75,13 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
 
     ``wanted`` is the name or prefix that the user typed, perhaps without the leading slash of an app.
     """
+    from msgspec import UNSET
+
+    exact = [wanted] if wanted else UNSET
     queues = client.queues(limit=_MAX_QUEUES)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
     # Such a node also lists only the workers of queues that the token's previous read was allowed to see
     # (``service/access/opa.py``). So no other request may come between this one and served_queues.
-    named = client.queues([wanted, f"/{wanted.lstrip('/')}"], wanted) if wanted else []
+    named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=exact)
     names = {queue.name for queue in (*queues, *named)} | served_queues(client)
     return names | {work_queue_of(name) for name in names}
