@@ -72,6 +72,7 @@ POSTGRES_FAULT_GROUPS: Final = {
         "lose_primary": "like promote, but the old primary's address goes silent",
         "primary_returns": "like promote, but the old primary restarts and accepts writes",
         "outage": f"stop the primary for {OUTAGE_S:g} seconds",
+        "freeze_primary": f"pause the primary with SIGSTOP for {OUTAGE_S:g} seconds",
         "isolate_node": "cut one node off from the database for 9 seconds",
         "kill_node": "kill a node with SIGKILL, and restart it",
     },

@@ -263,6 +263,10 @@ class Deployment:
         await asyncio.sleep(OUTAGE_S)
         await asyncio.to_thread(self.primary.start)
 
+    async def freeze_primary(self, _chance: Random) -> None:
+        with self.primary.frozen():
+            await asyncio.sleep(OUTAGE_S)
+
     async def kill_node(self, chance: Random) -> None:
         await self._restart(chance.choice(list(self.nodes.values())), chance)
 

@@ -6,8 +6,8 @@ from tests.support.postgres.nodes import person_at
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.log_connection import (
-    AFTER_GAP,
     MAX_ROWS,
+    OUTAGE,
     START,
     LogConnection,
     Position,
@@ -22,8 +22,8 @@ FROM {0}.log, generate_series(3, $1) n WHERE index = 1
 """
 
 
-async def append_over_new_connection(database: Database) -> list[bytes]:
-    """Append a batch as a node that has applied nothing, and return the entries before it."""
+async def append_over_new_connection(database: Database) -> list[int]:
+    """Append a batch as a node that has applied nothing, and return the kinds of the entries before it."""
     log, batch, after, entries = (
         LogConnection(Primary(database), NEWEST),
         Batch([], [], 0),
@@ -33,7 +33,7 @@ async def append_over_new_connection(database: Database) -> list[bytes]:
     await log.open()
     while after.id != batch.id:
         rows = await log.append(after, batch, None, None)
-        entries += [row.entry for row in rows]
+        entries += [row.kind for row in rows]
         after = Position(rows[-1].log_index, rows[-1].id)
     log.close()
     return entries[:-1]
@@ -42,7 +42,7 @@ async def append_over_new_connection(database: Database) -> list[bytes]:
 async def test_lagging_node_does_not_mistake_old_marker_for_its_own(
     database: Database,
 ) -> None:
-    assert await append_over_new_connection(database) == [AFTER_GAP]
+    assert await append_over_new_connection(database) == [OUTAGE]
     async with person_at(database) as person:
         await person.execute(COPY_FIRST_ENTRY.format(database.schema), MAX_ROWS + 1)
-    assert (await append_over_new_connection(database))[MAX_ROWS + 1 :] == [AFTER_GAP]
+    assert (await append_over_new_connection(database))[MAX_ROWS + 1 :] == [OUTAGE]

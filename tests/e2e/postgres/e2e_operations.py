@@ -23,11 +23,13 @@ from tests.support.state_machine.task_table import claim, modify
 
 from raftq_cluster.backends.postgres import snapshots
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Modified
 
 pytestmark = pytest.mark.asyncio
+_OUTAGE_S: Final = 8.0  # the node gives up on a statement meanwhile
 SCALE: Final = float(os.environ.get("RAFTQ_TEST_SCALE", "1"))
 _CLIENTS: Final = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
 _SESSION_STATE: Final = """
@@ -109,6 +111,38 @@ async def test_node_restarts_behind_pgbouncer_and_leaves_no_session_state(server
         connection = await asyncpg.connect(pooler.dsn, statement_cache_size=0)
         assert await connection.fetch(_SESSION_STATE) == []
         await connection.close()
+    finally:
+        pooler.kill()
+
+
+async def freeze_during_an_append(server: PostgresServer, node: Subject) -> None:
+    with server.frozen():
+        node.backend.submit([op.Tick()], discard_outcomes)
+        await asyncio.sleep(_OUTAGE_S)
+
+
+async def crash_before_a_read_of_values(server: PostgresServer, node: Subject) -> None:
+    """The log's connection is not used during the outage, so a pooler keeps it open."""
+    server.crash()
+    node.backend._values.session.close()
+    await asyncio.sleep(_OUTAGE_S)
+    server.start()
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+@pytest.mark.parametrize("outage", [freeze_during_an_append, crash_before_a_read_of_values])
+async def test_lease_outlasts_an_outage(server, tmp_path, outage, is_pooled):
+    pooler = Pooler(tmp_path, server.port)
+    pooler.start()
+    try:
+        init(server.dsn, tmp_path)
+        database = Database(pooler.dsn if is_pooled else server.dsn, listens=not is_pooled)
+        async with node_over(database, spills_all=True) as node:
+            await node.do(modify(inserts=[op.Insert("/a", "t", value=b"large", encoding=op.BYTES)]))
+            assert (await node.do(claim("/a", lease_ms=3_000))).tasks
+            await outage(server, node)
+            await until(lambda: node.backend.status().ready)
+            assert not (await node.do(claim("/a"))).tasks
     finally:
         pooler.kill()
 

@@ -143,6 +143,23 @@ class PostgresServer:
             self._child.wait(STOP_S)
             self._child = None
 
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop all server processes during the block, as in a paused VM. Their sockets still accept data."""
+        os.kill(self.pid, signal.SIGSTOP)  # first, so that it neither starts nor reaps a process
+        pids = [self.pid]
+        try:
+            for stat in Path("/proc").glob("[0-9]*/stat"):  # each has a process group of its own
+                with suppress(OSError):  # the process has ended
+                    _state, parent, *_ = stat.read_bytes().rpartition(b")")[2].split()
+                    if int(parent) == self.pid:
+                        os.kill(pid := int(stat.parent.name), signal.SIGSTOP)
+                        pids.append(pid)
+            yield
+        finally:
+            for pid in reversed(pids):
+                os.kill(pid, signal.SIGCONT)
+
     def stop(self) -> None:
         if self._child is not None:
             self._child.send_signal(signal.SIGINT)

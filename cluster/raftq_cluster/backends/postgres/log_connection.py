@@ -1,11 +1,11 @@
 """The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``.
 
-Before a connection is made, during a slow append, and while the process is frozen, clients may have been unable to
-renew their leases. So the next append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period
-(see ``LeaseGrace``).
+While a node cannot write, its clients cannot renew their leases. So the first entry afterwards must be the marker
+``OUTAGE``, which gives the leases a grace period (see ``LeaseGrace``). The database writes it, before any append that has
+missed its deadline. The node could not: a frozen server still executes an append that the node has long given up on.
+After an outage that the node knows of, such as a lost connection or a freeze of its process, the deadline is 0.
 """
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple
@@ -16,9 +16,7 @@ from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.backends.postgres.inbox import InboxBatch
 from raftq_cluster.backends.postgres.primary import Primary
-from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.config import StartError
-from raftq_cluster.core.operations import Tick
 
 # The values of ``Row.kind``, which says what ``Row.entry`` contains.
 OPERATIONS: Final = 0  # a node's batch
@@ -26,16 +24,13 @@ TASKS: Final = 1  # tasks from the inbox
 NEW_EPOCH: Final = 2  # nothing: a standby was promoted, or the tables were upgraded or restored
 FORMAT: Final = 4  # nothing: an operator has raised the log format
 VALUES: Final = 6  # the tasks and chunks whose values have moved to the table ``value``
+OUTAGE: Final = 7  # nothing: clients may have been unable to renew their leases
 # Rows of these kinds are not entries, but notices for the caller.
 INBOX: Final = 3  # the inbox has new tasks
 NEW_SERVER: Final = 5  # the next ``append`` will log ``NEW_EPOCH``
 
 MAX_ROWS: Final = 500  # one call returns at most this many rows, and about MAX_BYTES bytes
 MAX_BYTES: Final = 4 * 2**20
-SLOW_S: Final = 1.0  # an append slower than this may have kept clients from renewing leases
-# An encoded entry has a time, which this backend ignores in favour of ``Row.at_ms``. So that field serves as a tag: it
-# is 1 in the marker and 0 in every batch, and all nodes can recognize the marker by its bytes.
-AFTER_GAP: Final = encode_entry(1, 0, [encode_segment([Tick()])])
 # The SQLSTATE codes that the SQL functions raise.
 _NOT_IN_LOG: Final = "RQ003"
 _FORMAT_TOO_NEW: Final = "RQ004"
@@ -101,6 +96,8 @@ def is_full_reply(rows: Sequence[Row]) -> bool:
 class _NewEntry(NamedTuple):
     """The last arguments of the SQL function ``append``, with their names in SQL."""
 
+    deadline_ms: int | None
+    marker_id: UUID
     new_id: UUID
     new_entry: bytes
     is_import: bool = False
@@ -141,9 +138,7 @@ class LogConnection:
         select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5, $6)"
         self._read_sql = f"{select}.read($1, $2, $3, $4, $5)"
-        self._append_sql = (
-            f"{select}.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)"
-        )
+        self._append_sql = f"{select}.append({', '.join(f'${it}' for it in range(1, 18))})"
 
     async def open(self) -> bool:
         """Connect if there is no open connection, and return whether it is new. Call this before the other methods.
@@ -184,8 +179,17 @@ class LogConnection:
         """
         return await self._fetch_log(self._read_sql, after, inbox_seen)
 
+    def note_outage(self) -> None:
+        """Make the next append begin with the marker ``OUTAGE``."""
+        self._needs_marker = True
+
     async def append(
-        self, after: Position, batch: Batch, inbox_batch: InboxBatch | None, inbox_seen: str | None
+        self,
+        after: Position,
+        batch: Batch,
+        inbox_batch: InboxBatch | None,
+        inbox_seen: str | None,
+        deadline_ms: int | None = None,
     ) -> list[Row]:
         """Append the inbox's next tasks and a batch, unless the log has the batch. Return the entries after ``after``.
 
@@ -193,25 +197,17 @@ class LogConnection:
         nothing for a node that is too far behind. It also appends nothing if the inbox has tasks newer than
         ``inbox_seen``; the last row is then the notice ``INBOX``. A batch with values can also yield no rows at all.
 
+        If the database's clock is past ``deadline_ms`` (since 1970), the marker ``OUTAGE`` precedes the new entries.
+
         Raises:
             NotInLogError: the log does not have ``after``.
             UnusableLogError: the log has a newer format than this node can read.
             FAILURES, StartError: the batch may have been appended; call again.
         """
-        earlier: list[Row] = []
         self._needs_marker |= self._freezes.pop_freeze()
         if self._needs_marker:
-            marker = _NewEntry(uuid4(), AFTER_GAP)
-            earlier = await self._append(after, marker)
-            if earlier[-1].id != marker.new_id:  # this node is far behind
-                return earlier
-            earlier[-1] = earlier[-1]._replace(entry=AFTER_GAP)  # it may come without its bytes
-            self._needs_marker = False
-            # ``append`` can only find an earlier attempt, or an import, among the entries that this node has not seen.
-            if inbox_batch is not None or any(row.id == batch.id for row in earlier):
-                return earlier
-            after = Position(earlier[-1].log_index, earlier[-1].id)
-        new = _NewEntry(batch.id, batch.entry, batch.is_import(), inbox_seen)
+            deadline_ms = 0
+        new = _NewEntry(deadline_ms, uuid4(), batch.id, batch.entry, batch.is_import(), inbox_seen)
         if inbox_batch is not None:
             new = new._replace(
                 task_keys=inbox_batch.keys,
@@ -220,14 +216,11 @@ class LogConnection:
             )
         if batch.values:
             new = new._replace(value_ids=[*batch.values], new_values=[*batch.values.values()])
-        began_s = time.monotonic()
-        rows = await self._append(after, new)
-        self._needs_marker = time.monotonic() - began_s > SLOW_S
-        return earlier + rows
-
-    async def _append(self, after: Position, new: _NewEntry) -> list[Row]:
         test_ms = None if self._test_clock is None else self._test_clock()
-        return await self._fetch_log(self._append_sql, after, self._reads_format, test_ms, *new)
+        rows = await self._fetch_log(self._append_sql, after, self._reads_format, test_ms, *new)
+        if self._needs_marker and any(row.id == new.marker_id for row in rows):
+            self._needs_marker = False
+        return rows
 
     async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
         # The marker was appended in this session, unless a pooler can switch sessions.

@@ -7,10 +7,10 @@ import structlog
 
 from raftq_cluster.backends.postgres.inbox import decode_tasks
 from raftq_cluster.backends.postgres.log_connection import (
-    AFTER_GAP,
     FORMAT,
     NEW_EPOCH,
     OPERATIONS,
+    OUTAGE,
     TASKS,
     VALUES,
     Row,
@@ -30,7 +30,7 @@ _log = structlog.get_logger(__name__)
 def prepare_machine(machine: Machine, row: Row) -> None:
     """Apply what a row says besides its operations. Call this right before the operations are applied."""
     machine.rules = row.format  # each log format has the rules with the same number
-    if row.entry == AFTER_GAP or row.kind == NEW_EPOCH:
+    if row.kind in {OUTAGE, NEW_EPOCH}:
         machine.grace.interrupt()  # clients may have been unable to renew their leases
     if row.kind == VALUES:
         replace_by_references(machine, row.entry)
@@ -43,7 +43,7 @@ def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
         return seed, [decode_segment(segment) for segment in segments]
     if row.kind == TASKS:
         return row.log_index, [decode_tasks(row.entry)]
-    if row.kind == VALUES:
+    if row.kind in {VALUES, OUTAGE}:
         return row.log_index, []
     if row.kind == FORMAT:
         _log.info("an operator allowed a newer log format", format=row.format)

@@ -30,7 +30,8 @@ CREATE TABLE raftq.log (
     epoch bigint NOT NULL,              -- increases whenever "server" changes
     kind smallint NOT NULL,             -- what "entry" is: 0 operations of a node, 1 tasks from the inbox,
                                         -- 2 nothing: a new epoch, 4 nothing: "format" was raised,
-                                        -- 6 the tasks and chunks whose values have moved to the table "value"
+                                        -- 6 the tasks and chunks whose values have moved to the table "value",
+                                        -- 7 nothing: clients may have been unable to renew their leases
     format smallint NOT NULL,           -- the log format of "entry"
     is_import boolean NOT NULL,         -- "entry" has a step of an import
     id uuid NOT NULL,                   -- random
@@ -396,6 +397,7 @@ END $$;
 -- READ COMMITTED, so that each statement after the lock sees the whole log.
 CREATE FUNCTION raftq.append(
     after bigint, after_id uuid, seen_epoch bigint, is_same_server boolean, reads_format integer, test_ms bigint,
+    deadline_ms bigint, marker_id uuid,  -- after this time, an entry of kind 7 with this id precedes the new ones
     new_id uuid, new_entry bytea, is_import boolean,
     inbox_seen text, task_keys bytea[], task_segments bytea[], task_reasons text[],  -- see "take"
     value_ids bigint[], new_values bytea[]  -- the rows for an entry of kind 6
@@ -456,6 +458,10 @@ BEGIN
         END IF;
     END IF;
     v_now_ms := coalesce(test_ms, v_now_ms);
+    IF v_now_ms > deadline_ms THEN
+        last.index := last.index + 1;
+        INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 7, last.format, false, marker_id, '');
+    END IF;
     IF task_keys IS NOT NULL THEN
         v_tasks := raftq.take(task_keys, task_segments, task_reasons);
     END IF;
