@@ -1,6 +1,8 @@
 """Notice a task that is leased to nobody: the leader has handed it to a waiting claim, but no client has received it.
 
 The node of that claim must release the task as soon as it can write again, without waiting for the lease to expire.
+That is enough only if the client has gone, or was told that the outcome is unknown. A claim that has succeeded must have
+leased no task but those in its response, however soon the others are released.
 """
 
 import asyncio
@@ -9,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Claim, Tick
-from raftq_cluster.core.outcomes import Claimed, Done, Outcome, TaskRow
+from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, Done, Outcome, TaskRow
 from raftq_cluster.core.tables.idempotency import record_key_of
 
 if TYPE_CHECKING:
@@ -25,26 +27,50 @@ class OrphanedLeases:
     def __init__(self, node: "SimNode") -> None:
         self._node, self._process, self._service = node, node.process, node.service
         self._delivered: set[tuple[str, int]] = set()
+        # By the number of the wait.
+        self._responses: dict[int, Claimed] = {}
+        self._handed: dict[int, list[TaskRow]] = {}
         waiters: Any = node.service._waiters
+        self._waiters = waiters
         self._add, waiters.add = waiters.add, self._watched_add
         self._on_handoff, waiters.on_handoff = waiters.on_handoff, self._watched_handoff
 
     def _watched_add(
         self, claim: Claim, wait_ms: int, sink: Sink, *rest: Any, **options: Any
     ) -> Callable[..., None]:
+        number = self._waiters._last_order + 1
+
         def deliver(index: int, outcomes: Sequence[Outcome]) -> None:
             self._delivered.update((row.id, row.version) for row in _tasks_of(outcomes[0]))
+            if isinstance(outcomes[0], Claimed):
+                self._responses[number] = outcomes[0]
+                self._expect_one_effect(number)
             sink(index, outcomes)
 
         cancel: Callable[..., None] = self._add(claim, wait_ms, deliver, *rest, **options)
         return cancel
 
     def _watched_handoff(self, index: int, number: int, claim: Claim, outcome: Outcome) -> None:
+        if type(outcome) is Claimed:  # a replay has no effect
+            self._handed.setdefault(number, []).extend(outcome.tasks)
+            self._expect_one_effect(number)
         self._on_handoff(index, number, claim, outcome)
         for row in _tasks_of(outcome):
             if (row.id, row.version) not in self._delivered:
                 self._node.cluster.coverage.counts["tasks handed to a claim that did not wait"] += 1
                 self._process.create_task(self._expect_release(claim, row))
+
+    def _expect_one_effect(self, number: int) -> None:
+        response = self._responses.get(number)
+        if response is None or isinstance(response, ClaimReplayed):  # it omits expired leases
+            return
+        received = {(row.id, row.version) for row in response.tasks}
+        for row in self._handed.pop(number, ()):
+            if (row.id, row.version) not in received:
+                report = self._node.cluster.checker.report
+                report(
+                    f"a claim at {self._process.name} has leased {row.id}, which its response lacks"
+                )
 
     async def _expect_release(self, claim: Claim, row: TaskRow) -> None:
         writes = 0

@@ -70,15 +70,32 @@ def test_claim_has_an_unknown_outcome_and_its_task_is_released_after_the_outage(
     assert run.is_claimable()
 
 
-def test_claim_gets_its_task_if_the_link_heals_soon_after_the_end_of_its_wait() -> None:
-    run = WaitingClaim("k")
+def claim_with_a_late_handoff(key: str) -> WaitingClaim:
+    """The wait ends before its node hears of the handoff, and while a second task is ready."""
+    run = WaitingClaim(key)
     run.hand_over()
+    run.at_leader(modify(inserts=[op.Insert("/q", "second")]))
     run.wait(0.9)
     run.cluster.fabric.heal()
-    run.wait(2.0)
+    run.simulation.until(run.simulation.world.now_s + 2.0)
+    return run
+
+
+@KEYS
+def test_claim_leases_only_the_task_that_it_returns(key: str) -> None:
+    run = claim_with_a_late_handoff(key)
+    assert run.cluster.checker.violations == []
+    tasks = run.leader().running.applier.machine.tasks
+    assert (tasks["task"].version, tasks["second"].version) == (1, 0)
     (outcome,) = run.outcomes
     assert isinstance(outcome, Claimed)
     assert [row.id for row in outcome.tasks] == ["task"]
+
+
+def test_orphaned_leases_notices_a_claim_with_two_effects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiters.Waiters, "_ensure_key", lambda _self, _waiter: None)
+    run = claim_with_a_late_handoff("")
+    assert "which its response lacks" in " ".join(run.cluster.checker.violations)
 
 
 def test_release_leaves_the_task_to_a_retry_of_the_claim() -> None:

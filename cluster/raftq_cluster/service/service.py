@@ -105,7 +105,7 @@ class ServiceState:
         self.history: Final = history
         self.quotas: Final = Quotas(limits)
         self.storage: Final = StorageQuotas(backend, limits.max_stored_bytes)
-        self.waiters: Final = Waiters(backend, submit, self.quotas.waiters)
+        self.waiters: Final = Waiters(backend, submit, self.quotas.waiters, new_id)
         self.feed: Final = EventFeed(self.quotas.readers, history)
         self.collector: Final = Collector(backend)
         self.uploader: Final = Uploader(self._submit_to_backend)

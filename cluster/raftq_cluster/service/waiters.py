@@ -27,6 +27,10 @@ No task must stay leased to nobody. A handoff may be in the leader's log long be
   If that fails, its outcome is unknown, and the client retries with its idempotency key.
 * Tasks that arrive for a waiter that has gone are released. ``release_tasks`` retries that until the node can write.
 
+One claim must have one effect, although both a handoff and the waiter's own attempt can reach the log. Their idempotency
+key makes the second a replay. So a claim without a key gets an *internal key* when it first becomes idle. Its client
+cannot retry with that key, and never sees a replay.
+
 Two kinds of waiters never claim. One with the limit 0 only tells ``workers`` that a busy worker is still there. One
 that *only watches* ends with the outcome ``WOKEN`` when it is woken, and its caller decides whether to claim (see
 ``shards/waiting_claims``).
@@ -42,13 +46,14 @@ from raftq_cluster.backends.api import UNKNOWN, Backend, LongPoll, Ready, Sink, 
 from raftq_cluster.backends.sinks import Submit, discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome, Refused
-from raftq_cluster.core.tables.idempotency import record_key, record_key_of
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, record_key, record_key_of
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quota
 from raftq_cluster.service.workers import Wait, Workers
 
 # Delay before a retry while there is no leader: short compared with an election, yet long enough to cause no load.
 RETRY_MS: Final = 100
 MAX_RELEASE_S: Final = 300.0  # how long a release is retried: as long as the claim's key is kept
+SPENT_KEYS_BATCH: Final = 64  # internal keys are deleted once this many are spent, or else expire
 NO_TASKS: Final = Claimed(())
 WOKEN: Final = NotDone("unavailable", "a task may be ready: claim again")
 # A claim with the limit 0 waits under this name, which no queue can have, so that no task wakes it.
@@ -58,6 +63,7 @@ NO_QUEUE: Final = ""
 class _Waiter:
     __slots__ = (
         "claim",
+        "handoff",
         "in_flight",
         "is_ending",
         "is_registered",
@@ -65,6 +71,7 @@ class _Waiter:
         "may_have_tasks",
         "only_watches",
         "order",
+        "request",
         "sink",
         "tenant",
         "timer",
@@ -74,13 +81,15 @@ class _Waiter:
 
     def __init__(self, claim: op.Claim, sink: Sink, order: int, tenant: str, wait: Wait) -> None:
         # Fixed by ``Waiters.add``.
-        self.claim = claim
+        self.request = claim  # as the client has sent it
         self.wait = wait  # its record in ``Workers``
         self.tenant = tenant  # whose quota of waiters it counts against
         self.order = order  # sequence number; the smallest is served first
         self.only_watches = False
         self.timer: asyncio.TimerHandle  # ends the wait
         # The latest attempt to claim.
+        self.claim = claim  # ``request`` itself, or a copy with an internal key
+        self.handoff: tuple[int, Claimed] | None = None  # one that has overtaken this attempt
         self.in_flight = False
         self.last_attempt = 0  # the value of ``Waiters._clock`` at that attempt
         self.woken_by: list[str] = []  # the queues whose new tasks woke this waiter
@@ -145,6 +154,7 @@ class Waiters:
     """All waiting claims of a node. Use it from one event loop only.
 
     Claims go through ``submit``, which refuses them while the node stops. Releases go directly to the backend.
+    ``new_id`` returns a string that is unique in the cluster, and that no client can guess.
     """
 
     def __init__(
@@ -152,11 +162,14 @@ class Waiters:
         backend: Backend,
         submit: Callable[[list[op.Claim], Sink], None],
         limit: Quota,
+        new_id: Callable[[], str],
     ) -> None:
         self.workers = Workers(backend.now_ms, self._workers_elsewhere)
         self._backend = backend
         self._waiter_limit = limit
         self._submit_to_service = submit
+        self._new_id = new_id
+        self._spent_keys: list[str] = []
         # The waiters.
         self._by_queue: dict[str, dict[int, _Waiter]] = {}  # queue -> ``order`` -> waiter
         self._by_key: dict[str, set[_Waiter]] = {}  # by idempotency key
@@ -234,10 +247,10 @@ class Waiters:
         if waiter is None:  # the wait has ended meanwhile
             self.give_back(claim, outcome)
         elif waiter.in_flight:
-            # The waiter was woken meanwhile, and the claim in flight will answer it. With an idempotency key, that
-            # claim is a retry and gets these same tasks. Without a key, nobody would ever receive them.
-            if not record_key_of(claim):
-                self.give_back(claim, outcome)
+            # The claim in flight is a retry, and gets these same tasks. If it fails, the client can retry too, but not
+            # with an internal key.
+            if waiter.claim is not waiter.request and _is_fresh_claim(outcome) and outcome.tasks:
+                waiter.handoff = index, outcome
         else:
             waiter.last_attempt = self._clock  # the backend has just tried for it
             self._on_outcome(waiter, index, outcome)
@@ -330,7 +343,7 @@ class Waiters:
             outcome = NotDone(UNKNOWN, outcome.detail)
         waiter.in_flight = waiter.is_registered = waiter.may_have_tasks = False
         woken_by, waiter.woken_by = waiter.woken_by, []
-        if waiter.is_ending or not found_nothing(outcome):
+        if waiter.is_ending or waiter.handoff or not found_nothing(outcome):
             self._finish(waiter, index, outcome)
             self._wake_successors(woken_by, outcome)
         elif self._has_missed_arrival(waiter):
@@ -338,7 +351,22 @@ class Waiters:
         else:
             # From now on, the backend may claim a new task for this waiter (see ``on_handoff``).
             waiter.is_registered = True
+            self._ensure_key(waiter)
             self._backend.wait(waiter.order, waiter.claim)
+
+    def _ensure_key(self, waiter: _Waiter) -> None:
+        """Give a claim without an idempotency key an internal one. It belongs to no token, so no quota can refuse it."""
+        header = op.header_of(waiter.claim)
+        if not header.key:
+            key, fingerprint = f"wait.{self._new_id()}", bytes(FINGERPRINT_BYTES)
+            header = header._replace(key=key, fingerprint=fingerprint, token="")
+            waiter.claim = waiter.claim._replace(header=header)
+
+    def _spend_key(self, key: str) -> None:
+        self._spent_keys.append(key)
+        if len(self._spent_keys) >= SPENT_KEYS_BATCH:
+            keys, self._spent_keys = tuple(self._spent_keys), []
+            self._backend.submit([op.Forget(op.FORGET, (), keys)], discard_outcomes)
 
     def _wake_successors(self, woken_by: list[str], outcome: Outcome) -> None:
         """Wake the next waiter of each queue that woke a finished waiter, and may still have its task."""
@@ -372,8 +400,16 @@ class Waiters:
         """Remove a waiter and answer it. If it was cancelled, release the tasks in ``outcome`` instead."""
         sink, waiter.sink = waiter.sink, None
         self._remove(waiter)
+        if waiter.claim is not waiter.request:
+            # After ``NotDone``, an attempt may still reach the log, and needs the key.
+            if not (isinstance(outcome, NotDone) or found_nothing(outcome)):
+                self._spend_key(record_key_of(waiter.claim))
+            if waiter.handoff is not None:
+                index, outcome = waiter.handoff
+            elif isinstance(outcome, ClaimReplayed):
+                outcome = Claimed(outcome.tasks)
         if sink is None:
-            self.give_back(waiter.claim, outcome)
+            self.give_back(waiter.request, outcome)
         else:
             sink(index, [outcome])
 
@@ -400,7 +436,7 @@ class Waiters:
             if not waiting:
                 del self._by_queue[name]
                 self._arrivals.pop(name, None)
-        if key := record_key_of(waiter.claim):
+        if key := record_key_of(waiter.request):
             same_key = self._by_key.get(key, set())
             same_key.discard(waiter)
             if not same_key:

@@ -10,8 +10,9 @@ from tests.support.state_machine.task_table import claim, configure, modify
 from raftq.wire.events import EventsRequest
 from raftq_cluster.backends.api import MemberStatus, WorkerStatus
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.outcomes import Claimed, Refused
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.waiters import SPENT_KEYS_BATCH
 from raftq_cluster.service.workers import ENDED_MS, MAX_NAMES, QUIET_MS
 
 pytestmark = pytest.mark.asyncio
@@ -478,6 +479,45 @@ async def test_handoff_releases_task_if_client_left_and_keeps_it_for_retry(handi
     handing.backend.apply()
     assert waiter.ids == (["x"] if is_trying else None)
     assert await handing.held_by("w1") == (["x"] if is_trying else [])
+
+
+def end_wait_during_handoff(node):
+    """Return a waiter without a key. Both its last claim and the outcome of its handoff are held back."""
+    waiter = node.wait("/a", claimant="w1")
+    node.backend.hold_outcomes = node.backend.hold_claims = True
+    node.insert("x")
+    node.service.end_waits()
+    node.backend.hold_outcomes = False
+    node.insert("y")
+    return waiter
+
+
+@pytest.mark.parametrize("steps", ["tell apply", "apply tell", "tell fail"])
+async def test_handoff_and_last_claim_have_one_effect_without_a_key(handing, steps):
+    waiter = end_wait_during_handoff(handing)
+    for step in steps.split():
+        getattr(handing.backend, step)(*[UNAVAILABLE] if step == "fail" else [])
+    assert waiter.ids == await handing.held_by("w1") == ["x"]
+    assert type(waiter.told[0]) is Claimed
+    handing.backend.hold_claims = False
+    assert [(row.id, row.version) for row in handing.wait("/a").told[0].tasks] == [("y", 1)]
+
+
+@pytest.mark.parametrize("steps", ["tell apply", "apply tell"])
+async def test_handoff_is_released_after_a_last_claim_if_client_without_a_key_left(handing, steps):
+    end_wait_during_handoff(handing).give_up()
+    for step in steps.split():
+        getattr(handing.backend, step)()
+    assert await handing.held_by("w1") == []
+
+
+async def test_handoff_keys_are_deleted_and_charged_to_no_token(handing):
+    request = claim("/a")._replace(header=op.RequestHeader(token="team"))
+    for number in range(SPENT_KEYS_BATCH + 1):
+        handing.service.claim(request, LONG_MS, lambda _index, _outcomes: None)
+        handing.insert(str(number))
+    keys = handing.backend._memory._machine.keys
+    assert (len(keys), keys.bytes_by_token) == (1, {})
 
 
 async def test_handoff_releases_task_of_withdrawn_claim(handing):
