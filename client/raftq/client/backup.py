@@ -52,12 +52,13 @@ def http_addresses(url: str, cluster: "Callable[[], ClusterReply]") -> list[Addr
     addresses = []
     for host_port in filter(None, (*answering, *others)):
         address = parse_urls(f"{scheme}://{host_port}")[0]
-        if address.host in _WILDCARD_HOSTS:  # a guess: the node is on the URL's first host
-            address = address._replace(host=url_addresses[0].host)
-        addresses.append(address)
+        if address.host in _WILDCARD_HOSTS:  # a guess: the node is on one of the URL's hosts
+            addresses += [address._replace(host=known.host) for known in url_addresses]
+        else:
+            addresses.append(address)
     if not addresses:
         raise Unavailable("no node reports an HTTP address: pass one in the URL (http://HOST:PORT)")
-    return addresses
+    return list(dict.fromkeys(addresses))
 
 
 async def verify_addresses(

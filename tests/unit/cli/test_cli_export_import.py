@@ -174,6 +174,11 @@ def test_http_addresses_use_url_host_for_wildcard_listener(told):
     assert str(address) == "http://queue.example.org:7677"
 
 
+def test_http_addresses_try_each_url_host_once_for_wildcard_listeners():
+    addresses = http_addresses("raftq://a:1,b:1", members("0.0.0.0:7677", "0.0.0.0:7677"))
+    assert [str(address) for address in addresses] == ["http://a:7677", "http://b:7677"]
+
+
 def test_http_addresses_raises_without_advertised_port():
     with pytest.raises(Unavailable, match="pass one in the URL") as error:
         http_addresses("raftq://a:1", members(""))
