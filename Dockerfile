@@ -13,8 +13,8 @@ COPY pyproject.toml README.md LICENSE ./
 COPY client/raftq client/raftq
 COPY cluster/raftq_cluster cluster/raftq_cluster
 RUN python -m pip --python /opt/raftq install --quiet --no-cache-dir --no-deps /src
-# The data directory with the permissions that the node requires: a new volume inherits its owner and mode from here.
-RUN install -d -m 0700 /data
+# The data directory. A new volume inherits its owner from the image, and the node restricts its mode when it starts.
+RUN mkdir /data
 
 FROM ${PYTHON_IMAGE}
 COPY --from=build /opt/raftq /opt/raftq

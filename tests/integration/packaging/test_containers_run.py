@@ -101,6 +101,8 @@ def test_dockerfile_builds_and_node_behaves_as_pid_1(tmp_path):
     assert not list(programs.glob("pip*")), "nothing that installs is left"
     assert list(programs.glob("../lib/python*/site-packages/uvloop"))
     assert not list(programs.glob("../lib/python*/site-packages/pytest"))
+    printed = run([str(programs / "raftqd"), "pg", "print"], env, tmp_path)  # imports the driver
+    assert printed.returncode == 0, printed.stderr
 
     ports = {f"RAFTQ_{name}": f"127.0.0.1:{free_ports(1)[0]}" for name in ("HTTP", "TEXT", "PEER")}
     env |= ports
