@@ -7,7 +7,7 @@ name: raftq
 
 x-image: &image
   image: raftq:0.1.0
-  build: .
+  pull_policy: never # the service "secrets" builds it
 
 x-hardened: &hardened
   cap_drop: [ALL]
@@ -41,6 +41,7 @@ x-node: &node
 services:
   secrets:
     <<: [*image, *hardened]
+    build: . # only here, because parallel builds of one tag can fail with "image already exists"
     # It changes the owner of each file to the user that reads it.
     user: "0:0"
     cap_add: [CHOWN, FOWNER]

@@ -94,10 +94,6 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          ports:
-            - {name: https, containerPort: 7677}
-            - {name: text, containerPort: 7979}
-            - {name: peer, containerPort: 7678}
           env:
             - name: RAFTQ_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -123,6 +119,16 @@ spec:
           resources:
             requests: {"cpu":"500m","memory":"512Mi"}
             limits: {"memory":"2Gi"} # tasks can take a quarter of the memory
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftq}
+            - {name: secrets, mountPath: /secrets, readOnly: true}
+            # Only this pod's key, so that a ban locks a stolen pod out. Kubernetes does not update such a mount.
+            - {name: nodes, mountPath: /node/node.pem, subPathExpr: "$(RAFTQ_NODE_ID).pem", readOnly: true}
+            - {name: nodes, mountPath: /node/node.key, subPathExpr: "$(RAFTQ_NODE_ID).key", readOnly: true}
+          ports:
+            - {name: https, containerPort: 7677}
+            - {name: text, containerPort: 7979}
+            - {name: peer, containerPort: 7678}
           startupProbe: # until the cluster has formed, which can wait for the slowest machine
             httpGet: {path: /livez, port: https, scheme: HTTPS}
             periodSeconds: 5
@@ -139,12 +145,6 @@ spec:
             preStop:
               exec: # first, clients of the service "raftq" are sent to other nodes
                 command: [sh, -c, 'sleep 5; exec raftq cluster wait --without "$RAFTQ_NODE_ID" --for 10m']
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/raftq}
-            - {name: secrets, mountPath: /secrets, readOnly: true}
-            # Only this pod's key, so that a ban locks a stolen pod out. Kubernetes does not update such a mount.
-            - {name: nodes, mountPath: /node/node.pem, subPathExpr: "$(RAFTQ_NODE_ID).pem", readOnly: true}
-            - {name: nodes, mountPath: /node/node.key, subPathExpr: "$(RAFTQ_NODE_ID).key", readOnly: true}
       volumes:
         - name: secrets
           secret:

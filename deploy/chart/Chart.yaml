@@ -1,6 +1,6 @@
 apiVersion: v2
 name: raftq
-description: A distributed task queue, replicated with Raft
+description: A distributed task queue, replicated with Raft or stored in PostgreSQL
 type: application
 version: 0.1.0
 appVersion: 0.1.0

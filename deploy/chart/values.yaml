@@ -1,11 +1,17 @@
 # Settings of the chart. docs/deploying.md#kubernetes says how to make the secrets.
 image: raftq:0.1.0 # docker build --tag YOUR_REGISTRY/raftq:0.1.0 .
-nodes: 3 # 3 tolerate one failure, 5 tolerate two; up to 5 have certificates
+backend: raft # or postgres; it cannot be changed after the installation
+nodes: 3 # with Raft, 3 tolerate one failure and 5 tolerate two; up to 5 have certificates
 
 # The Secret that you create, with the files of all nodes. A pod mounts only its own key from it.
 secret: raftq
 
-storage:
+postgres: # only with backend: postgres
+  # The Secret that you create, with the connection string. Pods also mount its keys as files in /postgres.
+  dsnSecret: {name: raftq-postgres, key: dsn}
+  init: true # each new pod runs raftqd pg init, which creates or upgrades the schema; false while you restore a dump
+
+storage: # only with backend: raft
   size: 10Gi
   class: "" # "" is the default of your cluster
 resources:

@@ -1,4 +1,9 @@
+{{- /*
+Both backends use a StatefulSet, so certificates and client URLs are the same, and Kubernetes refuses an upgrade that
+changes the backend. No other object depends on the backend, so such a failed upgrade does not disturb the nodes.
+*/ -}}
 {{- $name := .Release.Name -}}
+{{- $raft := eq .Values.backend "raft" -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -83,8 +88,12 @@ spec:
       {{- with .Values.affinity }}
       affinity: {{ toJson . }}
       {{- end }}
+      {{- if $raft }}
       # A node waits for up to ten minutes until the others have a quorum without it (preStop).
       terminationGracePeriodSeconds: 660
+      {{- else }}
+      terminationGracePeriodSeconds: 60
+      {{- end }}
       automountServiceAccountToken: {{ .Values.automountServiceAccountToken }}
       enableServiceLinks: false # they would set RAFTQ_PORT and the like, which are not settings
       securityContext:
@@ -94,47 +103,21 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      {{- if and (not $raft) .Values.postgres.init }}
+      initContainers:
+        - name: pg-init # several pods can run it at once
+          args: [pg, init]
+          {{- include "raftq.container" . | nindent 10 }}
+      {{- end }}
       containers:
         - name: raftq
-          image: {{ .Values.image }} # docker build --tag YOUR_REGISTRY/raftq:{{ .Chart.AppVersion }} .
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          {{- include "raftq.container" . | nindent 10 }}
           ports:
             - {name: https, containerPort: 7677}
             - {name: text, containerPort: 7979}
+            {{- if $raft }}
             - {name: peer, containerPort: 7678}
-          env:
-            - name: RAFTQ_NODE_ID
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: RAFTQ_HTTP, value: "0.0.0.0:7677"}
-            - {name: RAFTQ_TEXT, value: "0.0.0.0:7979"}
-            - {name: RAFTQ_PEER, value: "0.0.0.0:7678"}
-            - {name: RAFTQ_PEER_ADVERTISE, value: "$(RAFTQ_NODE_ID).{{ $name }}-nodes:7678"}
-            - name: RAFTQ_INITIAL_CLUSTER
-              value: {{ include "initial" . }}
-            # For nodes that are added later, and for one that has lost its volume.
-            - name: RAFTQ_JOIN
-              value: {{ include "first" . }}
-            - {name: RAFTQ_PEER_CA, value: /secrets/ca.pem}
-            - {name: RAFTQ_PEER_CERT, value: /node/node.pem}
-            - {name: RAFTQ_PEER_KEY, value: /node/node.key}
-            - {name: RAFTQ_TLS_CERT, value: /node/node.pem}
-            - {name: RAFTQ_TLS_KEY, value: /node/node.key}
-            - {name: RAFTQ_TOKENS, value: /secrets/tokens.toml}
-            # For the command raftq in this container. Its token has no permissions.
-            - {name: RAFTQ_URL, value: "raftqs://127.0.0.1:7979"}
-            - {name: RAFTQ_CA, value: /secrets/ca.pem}
-            - {name: RAFTQ_TOKEN_FILE, value: /secrets/node.token}
-            {{- range $setting, $value := .Values.settings }}
-            {{- /* Helm reads a large number as 4.194304e+06. */}}
-            {{- $text := kindIs "float64" $value | ternary (int64 $value) $value }}
-            - {name: {{ $setting }}, value: {{ $text | toString | quote }}}
             {{- end }}
-          resources:
-            requests: {{ toJson .Values.resources.requests }}
-            limits: {{ toJson .Values.resources.limits }} # tasks can take a quarter of the memory
           startupProbe: # until the cluster has formed, which can wait for the slowest machine
             httpGet: {path: /livez, port: https, scheme: HTTPS}
             periodSeconds: 5
@@ -150,13 +133,11 @@ spec:
           lifecycle:
             preStop:
               exec: # first, clients of the service "{{ $name }}" are sent to other nodes
+                {{- if $raft }}
                 command: [sh, -c, 'sleep 5; exec raftq cluster wait --without "$RAFTQ_NODE_ID" --for 10m']
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/raftq}
-            - {name: secrets, mountPath: /secrets, readOnly: true}
-            # Only this pod's key, so that a ban locks a stolen pod out. Kubernetes does not update such a mount.
-            - {name: nodes, mountPath: /node/node.pem, subPathExpr: "$(RAFTQ_NODE_ID).pem", readOnly: true}
-            - {name: nodes, mountPath: /node/node.key, subPathExpr: "$(RAFTQ_NODE_ID).key", readOnly: true}
+                {{- else }}
+                command: [sleep, "5"]
+                {{- end }}
       volumes:
         - name: secrets
           secret:
@@ -165,6 +146,13 @@ spec:
             items: [{key: ca.pem, path: ca.pem}, {key: tokens.toml, path: tokens.toml}, {key: node.token, path: node.token}]
         - name: nodes
           secret: {secretName: {{ .Values.secret }}, defaultMode: 0440}
+        {{- if not $raft }}
+        - name: postgres
+          secret: {secretName: {{ .Values.postgres.dsnSecret.name }}, defaultMode: 0440}
+        - name: tmp
+          emptyDir: {}
+        {{- end }}
+  {{- if $raft }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -175,3 +163,4 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ .Values.storage.size }}}
+  {{- end }}

@@ -94,7 +94,7 @@ class Machines:
         ask("POST", "/api/v1/persistentvolumes", document)
 
     def volume(self, uid: str) -> Path:
-        """Where the data of a claim is; the group of the pod may write there (``fsGroup``)."""
+        """Where the data of a volume is; the group of the pod may write there (``fsGroup``)."""
         folder = self.folder / "volumes" / uid
         if not folder.exists():
             folder.mkdir()
@@ -151,7 +151,7 @@ def _mount(source: str, target: str, kind: str = "--ro-bind") -> list[str]:
 
 
 class _Pod(Thread):
-    """A pod with one container."""
+    """A pod with one container, which starts when its init containers have succeeded."""
 
     def __init__(self, machines: Machines, pod: dict[str, Any]) -> None:
         super().__init__(daemon=True)
@@ -166,6 +166,8 @@ class _Pod(Thread):
         self._uid = pod["metadata"]["uid"]
         self._spec = pod["spec"]
         (self._container,) = pod["spec"]["containers"]
+        self._pending_inits = list(pod["spec"].get("initContainers", ()))
+        self._log = machines.folder / f"{self.name}.log"
         self._secrets: dict[Path, dict[str, Any]] = {}
         self._reported: tuple[bool, str] | None = None
 
@@ -183,16 +185,33 @@ class _Pod(Thread):
                 raise
 
     def _live(self) -> None:
-        """Run the container until it ends."""
+        """Run the containers until the node ends or an init container fails."""
         self.address = self._machines.new_address()
         self._machines.write_hosts()
         network = f"{self.name}-{self.address.rpartition('.')[2]}"
         self._connect(network)
-        command = self._command(network)
+        if self._initialize(network):
+            self._run_node(network)
+        self.address = ""
+        _ip("netns", "delete", network)
+
+    def _initialize(self, network: str) -> bool:
+        """Run the init containers that have not succeeded yet, and return whether all have now."""
+        while self._pending_inits:
+            container = self._pending_inits[0]
+            command = [*self._command(container, network), "raftqd", *container["args"]]
+            with self._log.open("a") as log:
+                if subprocess.run(command, stdout=log, stderr=log, check=False).returncode:
+                    return False
+            del self._pending_inits[0]
+        return True
+
+    def _run_node(self, network: str) -> None:
+        command = self._command(self._container, network)
         script = self._machines.folder / "pods" / self.name  # runs a command in the container
         script.write_text(f'exec {shlex.join(command)} "$@"\n')
         reading, writing = os.pipe()
-        with (self._machines.folder / f"{self.name}.log").open("a") as log:
+        with self._log.open("a") as log:
             place = command.index("bwrap") + 1
             command[place:place] = ["--info-fd", str(writing)]
             process = subprocess.Popen(
@@ -204,8 +223,6 @@ class _Pod(Thread):
         self._watch(process)
         if process.poll() is None:
             self._end(process, child, command[:place] + command[place + 2 :])
-        self.address = ""
-        _ip("netns", "delete", network)
 
     def _watch(self, process: "subprocess.Popen[bytes]") -> None:
         """Run the readiness probe, and renew the secrets, while the container is to run."""
@@ -243,7 +260,7 @@ class _Pod(Thread):
         for name in ("lo", "eth0"):
             _ip("-n", network, "link", "set", name, "up")
 
-    def _command(self, network: str) -> list[str]:
+    def _command(self, container: dict[str, Any], network: str) -> list[str]:
         """Return the command that runs others in the container."""
         words = ["ip", "netns", "exec", network, "bwrap", "--clearenv", "--proc", "/proc"]
         words += ["--dev", "/dev", "--tmpfs", "/tmp"]
@@ -252,19 +269,21 @@ class _Pod(Thread):
             words += _mount(path, path)
         words += ["--ro-bind", str(self._machines.hosts), "/etc/hosts"]
         volumes = {volume["name"]: volume for volume in self._spec["volumes"]}
-        for mount in self._container["volumeMounts"]:
+        for mount in container["volumeMounts"]:
             source = self._source(volumes[mount["name"]], network)
             source /= mount.get("subPathExpr", "").replace("$(RAFTQ_NODE_ID)", self.name)
             kind = "--ro-bind" if mount.get("readOnly") else "--bind"
             words += _mount(str(source), mount["mountPath"], kind)
         words += ["--remount-ro", "/"]
-        for name, value in self._environment().items():
+        for name, value in self._environment(container).items():
             words += ["--setenv", name, value]
         user = f"--reuid={USER}", f"--regid={USER}", "--clear-groups"
         return [*words, "setpriv", *user, "--"]
 
     def _source(self, volume: dict[str, Any], network: str) -> Path:
-        if "secret" not in volume:
+        if "emptyDir" in volume:
+            return self._machines.volume(f"{self._uid}-{volume['name']}")
+        if "persistentVolumeClaim" in volume:
             claim = volume["persistentVolumeClaim"]["claimName"]
             path = f"/api/v1/namespaces/{self._namespace}/persistentvolumeclaims/{claim}"
             return self._machines.volume(ask("GET", path)["metadata"]["uid"])
@@ -274,16 +293,18 @@ class _Pod(Thread):
         self._write_secrets()
         return folder
 
+    def _secret(self, name: str) -> dict[str, bytes]:
+        data = ask("GET", f"/api/v1/namespaces/{self._namespace}/secrets/{name}")["data"]
+        return {key: base64.b64decode(encoded) for key, encoded in data.items()}
+
     def _write_secrets(self) -> None:
         for folder, secret in self._secrets.items():
-            name = secret["secretName"]
-            files = ask("GET", f"/api/v1/namespaces/{self._namespace}/secrets/{name}")["data"]
+            files = self._secret(secret["secretName"])
             if "items" in secret:
                 files = {item["path"]: files[item["key"]] for item in secret["items"]}
             for gone in {path.name for path in folder.iterdir()} - set(files):
                 (folder / gone).unlink()
-            for file, encoded in files.items():
-                content = base64.b64decode(encoded)
+            for file, content in files.items():
                 if (folder / file).exists() and (folder / file).read_bytes() == content:
                     continue
                 new = folder / ".new"
@@ -292,12 +313,15 @@ class _Pod(Thread):
                 new.chmod(0o440)
                 new.rename(folder / file)
 
-    def _environment(self) -> dict[str, str]:
+    def _environment(self, container: dict[str, Any]) -> dict[str, str]:
         known = {
             "PATH": f"{Path(sys.executable).parent}:/usr/bin",
             "RAFTQ_DATA_DIR": "/var/lib/raftq",  # the image sets it
         }
-        for each in self._container["env"]:
+        for each in container["env"]:
+            if source := each.get("valueFrom", {}).get("secretKeyRef"):
+                known[each["name"]] = self._secret(source["name"])[source["key"]].decode()
+                continue
             value = each.get("value", self.name)  # the only other source is the pod's name
             known[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: known[found[1]], value)
         return known

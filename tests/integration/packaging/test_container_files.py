@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tomllib
 
+import jsonschema
 import promql_parser
 import pytest
 import yaml
@@ -38,10 +39,7 @@ def test_images_are_pinned(compose):
 
 def test_image_and_chart_have_project_version(compose):
     version = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["version"]
-    chart, values = (
-        yaml.safe_load((REPOSITORY / "deploy/chart" / name).read_text())
-        for name in ("Chart.yaml", "values.yaml")
-    )
+    chart, values = chart_file("Chart.yaml"), chart_file("values.yaml")
     assert chart["version"] == chart["appVersion"] == version
     assert compose.services["n1"]["image"] == values["image"] == f"raftq:{version}"
 
@@ -57,8 +55,12 @@ def test_dockerfile_last_stage_has_no_run_and_no_root():
     )
 
 
-def test_compose_builds_image_with_default_arguments(compose):
-    assert {compose.services[name]["build"] for name in NODES} == {"."}
+def test_compose_builds_image_once_and_never_pulls_it(compose):
+    builds = {name: one["build"] for name, one in compose.services.items() if "build" in one}
+    assert builds == {"secrets": "."}
+    image = compose.services["secrets"]["image"]
+    users = [one for one in compose.services.values() if one["image"] == image]
+    assert {one["pull_policy"] for one in users} == {"never"}
 
 
 def test_dockerignore_admits_only_copied_paths():
@@ -86,6 +88,7 @@ def test_image_requirements_pin_all_server_dependencies():
         *extras["certs"],
         *extras["grpc"],
         *extras["sso"],
+        *extras["postgres"],
     ]
     for requirement in map(Requirement, needed):
         assert locked[requirement.name] in requirement.specifier, "regenerate the file"
@@ -106,7 +109,7 @@ def test_pod_mounts_only_its_own_key_and_no_privileged_token():
             mounted |= {item["key"] for item in secrets[mount["name"]]["items"]}
     own = {"$(RAFTQ_NODE_ID).pem", "$(RAFTQ_NODE_ID).key"}
     assert mounted == {*own, "ca.pem", "tokens.toml", "node.token"}
-    values = yaml.safe_load((REPOSITORY / "deploy/chart/values.yaml").read_text())
+    values = chart_file("values.yaml")
     assert values["metrics"]["tokenSecret"]["key"] == "metrics.token"
     manual = (REPOSITORY / "docs/deploying.md").read_text()
     assert "raftq token new node --file" in manual
@@ -125,6 +128,45 @@ def test_network_policy_limits_peer_port_to_nodes():
     }
     assert policy["podSelector"] == pods
     assert reached == {"https": None, "text": None, "peer": [{"podSelector": pods}]}
+
+
+# --- the chart's values --------------------------------------------------------------------------
+
+
+def chart_file(name: str) -> dict:
+    return dict(yaml.safe_load((REPOSITORY / "deploy/chart" / name).read_text()))
+
+
+def test_values_schema_accepts_unknown_keys_only_in_open_maps():
+    validator = jsonschema.Draft7Validator(chart_file("values.schema.json"))
+    values = chart_file("values.yaml") | {"global": {}}
+    validator.validate(values)
+
+    def open_maps(section, path):
+        section["unknown"] = "x"
+        if validator.is_valid(values):
+            yield ".".join(path)
+        del section["unknown"]
+        for key, value in section.items():
+            if isinstance(value, dict):
+                yield from open_maps(value, (*path, key))
+
+    assert set(open_maps(values, ())) == {
+        "settings",
+        "global",
+        "resources.requests",
+        "resources.limits",
+        "service.annotations",
+        "nodeSelector",
+        "affinity",
+        "metrics.labels",
+    }
+
+
+@pytest.mark.parametrize(("backend", "is_valid"), [("postgres", True), ("pg", False)])
+def test_values_schema_checks_backend(backend, is_valid):
+    validator = jsonschema.Draft7Validator(chart_file("values.schema.json"))
+    assert validator.is_valid(chart_file("values.yaml") | {"backend": backend}) == is_valid
 
 
 # --- the compose file ----------------------------------------------------------------------------
