@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -48,6 +49,9 @@ class Application:
 
     calls: list[Call] = field(default_factory=list)
     runs: Counter[str] = field(default_factory=Counter)
+    enqueued: list[str] = field(default_factory=list)  # the jobs that compete for their turns
+    # For each strict group, the position of the job of each attempt, from 0.
+    starts: dict[str, list[int]] = field(default_factory=dict)
     exit_code: int | None = 0  # None if it had to be killed
 
     @asynccontextmanager
@@ -77,9 +81,18 @@ class Application:
             with suppress(ProcessLookupError):
                 process.kill()
             await process.wait()
-        for kind, *fields in map(json.loads, lines.read_text().splitlines()):
+        self.read(lines.read_text())
+
+    def read(self, output: str) -> None:
+        """Add the lines that the application has printed."""
+        for kind, *fields in map(json.loads, output.splitlines()):
             if kind == "call":
                 self.calls.append(Call(*fields))
+            elif kind == "enqueued":
+                self.enqueued += fields
+            elif kind == "start":
+                group, position = fields
+                self.starts.setdefault(group, []).append(position)
             else:
                 self.runs.update(fields)
 
@@ -89,6 +102,7 @@ class Application:
             yield f"no progress: the application still waits {WAIT_S:g} s after healing"
         elif self.exit_code:
             yield f"{HARNESS_ERROR}the application exited with code {self.exit_code}"
+        yield from self._missed_turns()
         for name, count in self.runs.items():
             if count > 1:
                 yield f"repeated work: {name} ran {count} times"
@@ -100,10 +114,27 @@ class Application:
             elif call.kind == "job" and took_s > MAX_PAUSE_S and not call.faults(excused):
                 yield f"call paused: a job during {during} took {took_s:.1f} s"
 
+    def _missed_turns(self) -> Iterator[str]:
+        """No fault excuses these. The application waits for its jobs, unless another finding has ended the round."""
+        waiting = [name for name in self.enqueued if name not in self.runs]
+        if waiting and self.exit_code is None:
+            yield f"starved: {', '.join(waiting)} had not run {WAIT_S:g} s after healing"
+        for group, starts in self.starts.items():
+            jobs = [position for position, _ in groupby(starts)]
+            if jobs != list(range(len(jobs))):
+                yield f"reordered: the jobs of {group} started in the order {starts}"
+
     def evidence(self, spans: Sequence[Span], excused: Sequence[Span]) -> Counter[str]:
         """Count what could have violated the guarantees."""
         checked = [call for call in self.calls if call.faults(spans) and not call.faults(excused)]
-        return Counter({"calls under faults": len(checked), "jobs and steps": len(self.runs)})
+        return Counter(
+            {
+                "calls under faults": len(checked),
+                "jobs and steps": len(self.runs),
+                "competing jobs": len(self.runs.keys() & self.enqueued),
+                "strict groups": sum(any(starts) for starts in self.starts.values()),
+            }
+        )
 
     def pauses_s(self, spans: Sequence[Span]) -> dict[str, float]:
         """Return for each fault the longest time that a job took, with the failed attempts that preceded it."""

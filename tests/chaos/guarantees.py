@@ -40,6 +40,8 @@ GUARANTEES: Final = (
     Guarantee("Writes resume within 10 s of a failover", "single faults", ("unavailable",)),
     Guarantee("No call of an App fails under a single fault", "calls under faults", ("call failed", "call paused")),
     Guarantee("Work on a healthy worker runs once", "jobs and steps", ("repeated work",)),
+    Guarantee("Every job gets its turn", "competing jobs", ("starved",)),
+    Guarantee("The jobs of a strict group run in order", "strict groups", ("reordered",)),
     Guarantee("A schedule runs each of its times at most once", "scheduled runs",
               ("time run twice", "run without a time", "runs overlap")),
     Guarantee("No schedule stops", "schedules that ran after faults", ("schedule stopped", "time missed")),

@@ -1,5 +1,7 @@
 """The application of a chaos run: jobs, batch jobs, a workflow and a stream, with default timeouts and leases.
 
+Jobs that poll, a strict function and a slow group test that every job gets its turn.
+
 usage: python -m tests.chaos.shop PATH HOST:PORT...|URL...
 
 For each address, it runs an ``App`` and a worker whose URL begins with that one. A URL is used alone.
@@ -13,7 +15,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Final
@@ -24,6 +26,9 @@ STEP_S: Final = 2.0  # so that nearly every fault hits a running step
 BETWEEN_CALLS_S: Final = 0.2
 CHUNKS: Final = 5
 BATCH_SIZE: Final = 4
+SLOW_S: Final = 1.0
+
+succeeded: set[str] = set()  # the names of the jobs that have called ``succeed``
 
 
 def record(*fields: object) -> None:
@@ -62,6 +67,35 @@ async def talk(name: str) -> None:
         await asyncio.sleep(0.1)
 
 
+def succeed(name: str) -> None:
+    record("run", name)
+    succeeded.add(name)
+
+
+async def poll(name: str, awaited: str = "", run_s: float = 0.0) -> None:
+    """Poll until the job ``awaited`` has run. If that one never gets its turn, neither ends."""
+    if awaited and awaited not in succeeded:
+        await asyncio.sleep(run_s)
+        raise raftq.Snooze(0.1)
+    succeed(name)
+
+
+async def book(group: str, position: int) -> None:
+    """The first job of each group fails once, and is retried when all others are ready."""
+    record("start", group, position)
+    if position == 0 and raftq.current_job().task.attempt == 0:
+        raise raftq.RetryError("the first attempt fails", delay=SLOW_S)
+    succeed(f"{group}/{position}")
+
+
+def wait_for_runs(names: Sequence[str]) -> bool:
+    """Wait for jobs whose enqueue was acknowledged. It sends no request, which might wake a worker that is stuck."""
+    record("enqueued", *names)
+    while not succeeded.issuperset(names):
+        time.sleep(BETWEEN_CALLS_S)
+    return True
+
+
 class Shop:
     """One app with its worker. Each kind of call is a method, which returns whether it got the right result."""
 
@@ -72,7 +106,10 @@ class Shop:
             echo_all
         )
         self._order = app.workflow(order)
-        serve = app.worker(concurrency=8).serve
+        self._poll = app.job(rate="3/s", burst=1)(poll)
+        self._deliver = app.job(name="deliver", max_running=2)(poll)
+        self._book = app.job(order="strict")(book)
+        serve = app.worker(concurrency=10).serve
         threading.Thread(target=lambda: asyncio.run(serve()), daemon=True).start()
 
     def job(self, name: str) -> bool:
@@ -99,6 +136,33 @@ class Shop:
                 chunks = [*chunks, event.value] if event.type == "chunk" else []
         return chunks == list(range(CHUNKS))
 
+    def polling(self, name: str) -> bool:
+        """Older jobs use up their function's rate until a newer one has run."""
+        older = [f"{name}/{number}" for number in range(2)]
+        with self._app.batch():
+            for it in older:
+                self._poll.enqueue(it, name)
+            self._poll.enqueue(name)
+        return wait_for_runs([*older, name])
+
+    def slow_group(self, name: str) -> bool:
+        """A slow group uses up its function's slots until a later job of another group has run."""
+        slow = [f"{name}/{number}" for number in range(3)]
+        with self._app.batch():
+            for it in slow:
+                self._deliver.options(group="slow").enqueue(it, name, SLOW_S)
+            self._deliver.options(group="quick", delay=SLOW_S / 2).enqueue(name)
+        return wait_for_runs([*slow, name])
+
+    def strict(self, name: str) -> bool:
+        """In each of two groups, the job that is enqueued first becomes ready last."""
+        groups = [f"{name.rsplit(maxsplit=1)[-1]}/{it}" for it in "ab"]
+        with self._app.batch():
+            for group in groups:
+                for position, delay_s in ((2, SLOW_S / 2), (0, 0), (1, 0)):
+                    self._book.options(group=group, delay=delay_s).enqueue(group, position)
+        return wait_for_runs([f"{group}/{position}" for group in groups for position in range(3)])
+
 
 def repeat(call: Callable[[str], bool], path: str, is_over: threading.Event) -> None:
     error, paused_ns = "", 0
@@ -121,7 +185,8 @@ def main(prefix: str, *addresses: str) -> None:
         path = f"{prefix}{first}"
         rotated = addresses[first:] + addresses[:first]
         shop = Shop(path, rotated[0] if "://" in rotated[0] else "raftq://" + ",".join(rotated))
-        for call in (shop.job, shop.batch, shop.workflow, shop.stream):
+        turns = (shop.polling, shop.slow_group, shop.strict)
+        for call in (shop.job, shop.batch, shop.workflow, shop.stream, *turns):
             callers.append(threading.Thread(target=repeat, args=(call, path, is_over)))
             callers[-1].start()
     sys.stdin.read()

@@ -60,6 +60,8 @@ def test_chaos_run_finds_no_violation(
     network = "TCP proxies" if why_no_namespaces else "network namespaces"
     assert f"{nodes} nodes with {network}, seed 4: 1 round" in ran.stdout
     assert re.search(r"^ok +No schedule stops", ran.stdout, re.MULTILINE)
+    assert re.search(r"^ok +Every job gets its turn", ran.stdout, re.MULTILINE)
+    assert re.search(r"^ok +The jobs of a strict group", ran.stdout, re.MULTILINE)
     assert not (tmp_path / "out").exists()  # a good run leaves nothing
     assert "<h2>Memory (MiB)</h2>" in (tmp_path / "report.html").read_text()
 

@@ -47,3 +47,23 @@ def test_large_write_excuses_an_error_only_on_a_link_with_little_bandwidth(
 def test_findings_report_repeated_work_even_after_an_outage():
     findings = Application(runs=Counter(a=1, b=2)).findings([OUTAGE], [OUTAGE])
     assert list(findings) == ["repeated work: b ran 2 times"]
+
+
+@pytest.mark.parametrize(
+    ("starts", "is_reordered"),
+    [("0012", False), ("00", False), ("0102", True), ("021", True), ("02", True), ("12", True)],
+)
+def test_findings_report_reordered_strict_group_even_after_an_outage(starts, is_reordered):
+    application = Application()
+    for position in starts:
+        application.read(f'["start", "a", {position}]\n["start", "b", 0]')
+    kinds = [it.partition(":")[0] for it in application.findings([OUTAGE], [OUTAGE])]
+    assert kinds == ["reordered"] * is_reordered
+
+
+def test_findings_report_job_that_has_not_run_after_healing():
+    application = Application()
+    application.read('["run", "a"]\n["enqueued", "a", "b"]')
+    assert list(application.findings([], [])) == []  # another finding has cut the round short
+    application.exit_code = None
+    assert "starved: b had not run 90 s after healing" in application.findings([OUTAGE], [OUTAGE])
