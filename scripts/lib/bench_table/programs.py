@@ -126,6 +126,7 @@ PROGRAMS = (
     Program("workflows", "workflows.py", is_long=True),
     Program("batches", "batch_jobs.py", takes_scale=True),
     Program("tenants", "tenants.py", takes_scale=True, is_portable=True),
+    Program("progress", "progress.py", is_long=True, takes_scale=True, is_portable=True),
     Program("updates", "workflow_updates.py", is_long=True, takes_scale=True, is_portable=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
