@@ -152,7 +152,7 @@ class InMemoryApp:
         now_ms = self.queue.clock.time_ms()
 
         async def busy_queues() -> list[str]:
-            queues = await client.queues(exact=worker.queues)
+            queues = await client.queues(exact=worker.queues) if worker.queues else []
             names = [
                 queue.name
                 for queue in queues
