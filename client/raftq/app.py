@@ -63,10 +63,10 @@ from raftq.jobs.worker_setup import worker_of
 from raftq.transport.api import DefaultTimeout
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.names import MAX_JOB_QUEUE_BYTES, is_for_schedules, queues_of, role_of
-from raftq.worker.attempt_logs import level_of
+from raftq.worker.calls.handlers import is_async_function
 from raftq.worker.exceptions import Reject, RetryError, Snooze
-from raftq.worker.handlers import is_async_function
-from raftq.worker.log_records import add_job_to_log_records
+from raftq.worker.logs.attempt_logs import level_of
+from raftq.worker.logs.log_records import add_job_to_log_records
 from raftq.worker.worker import Worker
 from raftq.workflows import AsyncFlow, Flow, Workflow
 

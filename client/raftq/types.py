@@ -48,7 +48,7 @@ from raftq.wire.queues import Queue
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq.wire.workflows import DeliveryReply, StartHeader, WorkflowStart
-from raftq.worker.handlers import StopFlag
+from raftq.worker.calls.handlers import StopFlag
 from raftq.worker.stats import WorkerStats
 from raftq.workflows.sync_flow import Begin, Pending
 

@@ -20,9 +20,9 @@ from raftq.model.tasks import Change, Modification, Target, Task, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.wire.names import dead_letter_queue
-from raftq.worker.blocked_loop import FallbackRenewer
-from raftq.worker.commits import Committer
-from raftq.worker.leases import Lease, LeaseRenewer
+from raftq.worker.leases.blocked_loop import FallbackRenewer
+from raftq.worker.leases.leases import Lease, LeaseRenewer
+from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
 
 RETRY_BACKOFF: Final = Backoff(1.0, 600.0)

@@ -29,7 +29,7 @@ from pydantic_ai.durable_exec import JSON_CODEC
 from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs.serialization.stored_errors import name_of
-from raftq.worker.handlers import is_async_function
+from raftq.worker.calls.handlers import is_async_function
 from raftq.workflows.determinism import NondeterminismWarning
 from raftq.workflows.flow import RunningBody, running_body
 from raftq.workflows.machine import Command

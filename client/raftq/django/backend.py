@@ -49,10 +49,10 @@ from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.json_types import decode_custom
 from raftq.wire.job_header import decode_header
 from raftq.wire.jobs import FUNCTION_HEADER
-from raftq.worker.completions import Kind
-from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject
 from raftq.worker.loop_calls import run_in_worker_loop
+from raftq.worker.outcomes.completions import Kind
+from raftq.worker.outcomes.error_text import format_error
 
 try:
     from django.tasks import task_backends

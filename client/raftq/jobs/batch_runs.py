@@ -23,9 +23,9 @@ from raftq.jobs.runs import Run
 from raftq.model.tasks import Task
 from raftq.model.values import is_array
 from raftq.worker.batches import BatchCall
-from raftq.worker.completions import release
+from raftq.worker.calls.handlers import Context, is_async_function, uses_context_call
 from raftq.worker.exceptions import Snooze
-from raftq.worker.handlers import Context, is_async_function, uses_context_call
+from raftq.worker.outcomes.completions import release
 
 
 def batch_handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware]) -> Any:

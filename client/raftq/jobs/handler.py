@@ -18,8 +18,8 @@ from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.large_results import encode_without_blocking
 from raftq.jobs.runs import Run
 from raftq.model.tasks import Task
+from raftq.worker.calls.handlers import Context, Handler, channel_of, uses_context_call
 from raftq.worker.execution import WorkTimeoutError
-from raftq.worker.handlers import Context, Handler, channel_of, uses_context_call
 
 Middleware = Callable[[CurrentJob], Iterator[None]] | Callable[[CurrentJob], AsyncIterator[None]]
 

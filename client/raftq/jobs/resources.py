@@ -16,8 +16,8 @@ from contextvars import Context
 from typing import Any, Final, Generic, TypeVar
 
 from raftq.errors import MisuseError
+from raftq.worker.calls.threads import DaemonThreads
 from raftq.worker.exceptions import FatalWorkerError
-from raftq.worker.threads import DaemonThreads
 
 T = TypeVar("T")
 

@@ -23,9 +23,9 @@ from raftq.model.task_logs import add_emits, add_log_parts
 from raftq.model.tasks import Insert, Modification, Task, versions_of
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
-from raftq.worker.completions import with_lists
+from raftq.worker.calls.handlers import Context, HandlerFunction, channel_of
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
-from raftq.worker.handlers import Context, HandlerFunction, channel_of
+from raftq.worker.outcomes.completions import with_lists
 
 # The limits leave room for the job's own task with its result, and for the rest of the request.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1

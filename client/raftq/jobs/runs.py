@@ -32,9 +32,9 @@ from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import check_size, encode_json
 from raftq.wire.job_header import InvalidHeader, decode_header
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
-from raftq.worker.completions import Completion, done_with
+from raftq.worker.calls.handlers import Context, channel_of
 from raftq.worker.exceptions import Reject
-from raftq.worker.handlers import Context, channel_of
+from raftq.worker.outcomes.completions import Completion, done_with
 
 _log = logging.getLogger("raftq.worker")
 

@@ -25,8 +25,8 @@ from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.resources import open_resource
 from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.wire.documents import MAX_CLAIM_QUEUES
-from raftq.worker.handlers import Handler
-from raftq.worker.logs import abbreviate_queues
+from raftq.worker.calls.handlers import Handler
+from raftq.worker.logs.logs import abbreviate_queues
 from raftq.worker.worker import Worker, control_of
 
 

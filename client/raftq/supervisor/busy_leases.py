@@ -6,9 +6,9 @@ from typing import Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.worker.blocked_loop import CHECKS_PER_LEASE
 from raftq.worker.deadlines import Deadlines
-from raftq.worker.leases import MAX_BATCH, RENEW_LATEST
+from raftq.worker.leases.blocked_loop import CHECKS_PER_LEASE
+from raftq.worker.leases.leases import MAX_BATCH, RENEW_LATEST
 
 _log: Final = logging.getLogger("raftq.supervisor")
 

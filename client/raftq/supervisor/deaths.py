@@ -21,7 +21,7 @@ from raftq.wire.names import ENDED_LEASE_MS, MAX_EXPIRED_LEASES
 from raftq.worker import RetryError, Worker
 from raftq.worker.deadlines import Claim, Death, Limit
 from raftq.worker.execution import WorkerServices, WorkTimeoutError
-from raftq.worker.retry_policy import RetryPolicy
+from raftq.worker.outcomes.retry_policy import RetryPolicy
 from raftq.worker.worker import control_of
 
 MAX_CONCURRENT_REPORTS: Final = 50  # each reads its task's value

@@ -21,7 +21,7 @@ from raftq.supervisor.policy import (
     overrun_grace_s,
 )
 from raftq.worker.deadlines import Deadlines, Death
-from raftq.worker.leases import GIL_ADVICE
+from raftq.worker.leases.leases import GIL_ADVICE
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks

@@ -27,9 +27,15 @@ from raftq.testing.jobs import InMemoryApp
 from raftq.testing.memory import node_of
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.worker.batches import BatchCall
+from raftq.worker.calls.handlers import (
+    Context,
+    Handler,
+    channel_of,
+    is_async_function,
+    uses_context_call,
+)
+from raftq.worker.calls.interrupts import FunctionStopped
 from raftq.worker.exceptions import IncompatibleCode, Snooze, only_error
-from raftq.worker.handlers import Context, Handler, channel_of, is_async_function, uses_context_call
-from raftq.worker.interrupts import FunctionStopped
 from raftq.worker.worker import Worker
 
 # The calls for the caller's thread. None means that the worker has stopped.

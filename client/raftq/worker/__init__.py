@@ -1,9 +1,9 @@
 """Workers: claim tasks, renew their leases, run a handler on each, and commit the result atomically."""
 
-from raftq.worker.attempt_logs import JobLogHandler
+from raftq.worker.calls.handlers import Context
 from raftq.worker.exceptions import FatalWorkerError, Reject, RetryError, Snooze, StopWorker
 from raftq.worker.execution import WorkTimeoutError
-from raftq.worker.handlers import Context
+from raftq.worker.logs.attempt_logs import JobLogHandler
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import Worker
 

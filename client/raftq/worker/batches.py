@@ -25,15 +25,15 @@ from msgspec import UNSET
 
 from raftq.errors import MisuseError
 from raftq.model.tasks import Change, Modification, Task, next_attempt
-from raftq.worker.attempt_logs import AttemptLog
-from raftq.worker.attempt_threads import AttemptThreads
-from raftq.worker.completions import Completion
+from raftq.worker.calls.attempt_threads import AttemptThreads
+from raftq.worker.calls.handlers import Context, channel_of
+from raftq.worker.calls.interrupts import InterruptibleCall, call_directly
 from raftq.worker.deadlines import Limit
-from raftq.worker.error_text import frames_of
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import TaskRun, WorkerServices
-from raftq.worker.handlers import Context, channel_of
-from raftq.worker.interrupts import InterruptibleCall, call_directly
+from raftq.worker.logs.attempt_logs import AttemptLog
+from raftq.worker.outcomes.completions import Completion
+from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
 
 _NO_CLAIM: Final = -1  # an overrun of this claim is charged to no task, and so counts as a crash

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, Final
 
-from raftq.worker.contexts import worker_loop
+from raftq.worker.logs.contexts import worker_loop
 
 _POLL_S: Final = 0.1  # a thread can be interrupted only while it runs Python code
 

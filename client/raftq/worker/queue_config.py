@@ -5,9 +5,9 @@ from typing import Final
 
 from raftq.model.tasks import Task
 from raftq.wire.names import HISTORY_HEADER
-from raftq.worker.attempt_logs import Lines
-from raftq.worker.handlers import HandlerFunction
-from raftq.worker.retry_policy import RetryPolicy
+from raftq.worker.calls.handlers import HandlerFunction
+from raftq.worker.logs.attempt_logs import Lines
+from raftq.worker.outcomes.retry_policy import RetryPolicy
 
 # How many failed calls one that works explains as poison. Bisecting a batch with one poison task needs one for each.
 FAILURES_PER_SUCCESS: Final = 3

@@ -27,17 +27,17 @@ from raftq.jobs.streams import encode_chunk
 from raftq.model.values import check_size
 from raftq.transport.backoff import Backoff
 from raftq.wire.journal import entries as wire
-from raftq.worker.attempt_logs import attempt_log
-from raftq.worker.attempt_threads import AttemptThreads
-from raftq.worker.completions import snooze_reason
-from raftq.worker.contexts import running_task
+from raftq.worker.calls.attempt_threads import AttemptThreads
+from raftq.worker.calls.handlers import Context
+from raftq.worker.calls.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.deadlines import Limit
-from raftq.worker.error_text import headline
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
-from raftq.worker.handlers import Context
-from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
-from raftq.worker.logs import log_failed_step
+from raftq.worker.logs.attempt_logs import attempt_log
+from raftq.worker.logs.contexts import running_task
+from raftq.worker.logs.logs import log_failed_step
+from raftq.worker.outcomes.completions import snooze_reason
+from raftq.worker.outcomes.error_text import headline
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
 from raftq.workflows.decoded import check_validated_size

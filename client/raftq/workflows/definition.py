@@ -30,10 +30,10 @@ from raftq.wire.job_header import decode_header
 from raftq.wire.journal import entries as wire
 from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.workflows import WorkflowState
-from raftq.worker.attempt_logs import attempt_log
+from raftq.worker.calls.handlers import Context, is_async_function
+from raftq.worker.calls.signatures import annotations_of, signature_of
 from raftq.worker.exceptions import Reject
-from raftq.worker.handlers import Context, is_async_function
-from raftq.worker.signatures import annotations_of, signature_of
+from raftq.worker.logs.attempt_logs import attempt_log
 from raftq.worker.worker import Worker, control_of
 from raftq.workflows import replay_cache
 from raftq.workflows.compatibility import CodeChanged, refuse_started_job

@@ -24,8 +24,8 @@ from raftq.wire.journal.forks import (
     objection,
     unfinished_undo,
 )
-from raftq.worker.completions import Completion, Kind
-from raftq.worker.error_text import format_error, truncate
+from raftq.worker.outcomes.completions import Completion, Kind
+from raftq.worker.outcomes.error_text import format_error, truncate
 from raftq.workflows import status
 from raftq.workflows.compatibility import CodeChanged, is_started_job
 from raftq.workflows.journal import Journal, count_fitting

@@ -42,7 +42,7 @@ from raftq.model.tasks import Insert
 from raftq.model.values import encode_json
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal.entries import SIGNAL_TIMEOUT, Kind, Row, UpdateReply
-from raftq.worker.handlers import is_async_function
+from raftq.worker.calls.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.body_output import MapProgress

@@ -22,11 +22,11 @@ from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire.journal import entries as wire
 from raftq.wire.names import done_queue
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
-from raftq.worker.completions import Completion
+from raftq.worker.calls.handlers import HandlerFunction
 from raftq.worker.exceptions import Reject, ResultsRefused, Snooze
 from raftq.worker.execution import WorkerServices
-from raftq.worker.handlers import HandlerFunction
 from raftq.worker.outages import through_outages
+from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import StreamWriter
 
 # And one more event; a node allows an entry 1 MiB beyond a value.

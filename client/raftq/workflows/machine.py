@@ -31,9 +31,9 @@ from raftq.jobs.serialization.stored_errors import load_error
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Event, JournalEntry, Row
 from raftq.wire.sizes import MAX_VALUE_BYTES
-from raftq.worker.attempt_logs import AttemptLog
-from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
+from raftq.worker.logs.attempt_logs import AttemptLog
+from raftq.worker.outcomes.error_text import headline
 from raftq.workflows import matching
 from raftq.workflows.body_output import BodyOutput
 from raftq.workflows.child_counts import ChildCounts

@@ -31,14 +31,14 @@ from raftq.wire.journal.entries import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOUR
 from raftq.wire.journal.forks import fork_advice, has_failed, resumed_journal
 from raftq.wire.names import MAX_EXPIRED_LEASES, SUSPECT_EXPIRED_LEASES
 from raftq.wire.task_logs import LogRecord
-from raftq.worker.attempt_logs import attempt_log
-from raftq.worker.completions import Completion
-from raftq.worker.contexts import running_task
+from raftq.worker.calls.handlers import Context, channel_of
 from raftq.worker.deadlines import Limit
 from raftq.worker.exceptions import CannotContinue, Reject, Snooze
 from raftq.worker.execution import WorkerServices
-from raftq.worker.handlers import Context, channel_of
+from raftq.worker.logs.attempt_logs import attempt_log
+from raftq.worker.logs.contexts import running_task
 from raftq.worker.outages import through_outages
+from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import Output
 from raftq.workflows import children, compatibility, status
 from raftq.workflows.attempts import Attempt, StepEnvironment, name_of_attempt

@@ -22,7 +22,7 @@ from raftq import (
     Worker,
 )
 from raftq.client.async_client import calls_of
-from raftq.worker.claims import Claims
+from raftq.worker.leases.claims import Claims
 
 
 @pytest_asyncio.fixture(params=DEPLOYMENTS)

@@ -18,8 +18,8 @@ import raftq
 from raftq.cli.attempt_lines import attempt_lines
 from raftq.testing import InMemoryApp
 from raftq.wire.history import Attempt
-from raftq.worker.attempt_logs import attempt_log, capturing_logs
-from raftq.worker.logs import logging_to_stderr
+from raftq.worker.logs.attempt_logs import attempt_log, capturing_logs
+from raftq.worker.logs.logs import logging_to_stderr
 from raftq.workflows import replay_cache
 
 log = logging.getLogger("shop")

@@ -10,7 +10,7 @@ import pytest
 import raftq
 from raftq.testing import InMemoryApp
 from raftq.transport.backoff import Backoff
-from raftq.worker import commits
+from raftq.worker.outcomes import commits
 from raftq_cluster.service.limits import Limits
 
 ERRORS = {

@@ -21,7 +21,7 @@ from raftq.jobs.serialization.stored_errors import load_error, name_of
 from raftq.testing import InMemoryApp
 from raftq.wire.job_header import decode_header
 from raftq.wire.journal.entries import StoredError
-from raftq.worker.error_text import format_error
+from raftq.worker.outcomes.error_text import format_error
 
 BERLIN = ZoneInfo("Europe/Berlin")
 CUTOFF = time(17, 0)

@@ -200,7 +200,9 @@ async def test_blocked_step_fails_only_when_its_worker_is_about_to_exit(
 ):
     """Any earlier, its retry or a compensation would run beside it."""
     monkeypatch.setattr("raftq.workflows.attempts.STUCK_S", 0.0)
-    monkeypatch.setattr("raftq.worker.interrupts.InterruptibleCall.interrupt", lambda *_: None)
+    monkeypatch.setattr(
+        "raftq.worker.calls.interrupts.InterruptibleCall.interrupt", lambda *_: None
+    )
     held = Held()
 
     @app.job

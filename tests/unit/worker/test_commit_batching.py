@@ -10,8 +10,8 @@ from raftq import Append, Delete, DependencyError, OutcomeUnknown, Overloaded, P
 from raftq.model.tasks import Change, Insert, Modification, Target
 from raftq.testing import ManualClock
 from raftq.wire.documents import DocInsert
-from raftq.worker import commits
-from raftq.worker.commits import Committer
+from raftq.worker.outcomes import commits
+from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
 
 pytestmark = pytest.mark.asyncio

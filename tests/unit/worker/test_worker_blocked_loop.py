@@ -10,7 +10,7 @@ from tests.support.client.workers import until
 
 from raftq import App, AsyncClient, Insert, Task, Worker
 from raftq.testing import ManualClock, MemoryQueue
-from raftq.worker.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseRenewer
 from raftq.worker.stats import WorkerStats
 
 LEASE_MS = 400
@@ -125,7 +125,7 @@ async def held_lease(client: AsyncClient, clock: ManualClock):
 
 UNDER_GEVENT = """
 from gevent import monkey; monkey.patch_all()
-from raftq.worker import os_threads
+from raftq.worker.leases import os_threads
 lock = os_threads.new_lock()
 lock.acquire()
 os_threads.start_daemon(lock.release, "test")

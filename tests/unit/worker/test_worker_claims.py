@@ -5,7 +5,7 @@ import pytest_asyncio
 from tests.support.client.workers import lose_claim_in_outage
 
 import raftq
-from raftq.worker.claims import Claims
+from raftq.worker.leases.claims import Claims
 
 pytestmark = pytest.mark.asyncio
 

@@ -18,7 +18,7 @@ from raftq import (
     Worker,
 )
 from raftq.worker import execution
-from raftq.worker.handlers import channel_of, wrap_handler
+from raftq.worker.calls.handlers import channel_of, wrap_handler
 
 
 class KeysOf:

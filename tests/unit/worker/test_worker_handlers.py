@@ -18,9 +18,9 @@ from tests.support.client.workers import WAIT_TIMEOUT_S
 
 from raftq import Context, Task
 from raftq.testing import ManualClock
-from raftq.worker.handlers import channel_of, wrap_handler
-from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
-from raftq.worker.threads import DaemonThreads, wait_for_threads
+from raftq.worker.calls.handlers import channel_of, wrap_handler
+from raftq.worker.calls.interrupts import FunctionStopped, InterruptibleCall
+from raftq.worker.calls.threads import DaemonThreads, wait_for_threads
 
 TASK = Task(id="t", version=1, queue="q", at=0)
 

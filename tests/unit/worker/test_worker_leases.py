@@ -7,7 +7,7 @@ from tests.support.client.workers import Held, serving, until
 
 import raftq
 from raftq import AsyncClient, Insert, Modification, Worker
-from raftq.worker.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseRenewer
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import control_of
 

@@ -10,7 +10,7 @@ import pytest
 
 import raftq
 from raftq.testing import ManualClock, MemoryQueue
-from raftq.worker.logs import DoneLog, TaskLog, logging_to_stderr
+from raftq.worker.logs.logs import DoneLog, TaskLog, logging_to_stderr
 from raftq.worker.worker import log_outages
 
 

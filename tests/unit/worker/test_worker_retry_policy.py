@@ -4,10 +4,10 @@ import pytest
 
 from raftq import Insert, Modification, Reject, RetryError, Snooze, Target, Task
 from raftq.transport.backoff import Backoff
-from raftq.worker.completions import Completion, release
-from raftq.worker.error_text import MAX_ERR_BYTES, format_error
 from raftq.worker.exceptions import only_error
-from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
+from raftq.worker.outcomes.completions import Completion, release
+from raftq.worker.outcomes.error_text import MAX_ERR_BYTES, format_error
+from raftq.worker.outcomes.retry_policy import RetryPolicy, dead_letter_queue_of
 
 
 def task(**fields: object) -> Task:

@@ -11,7 +11,7 @@ from raftq.testing.clock import settle
 from raftq.transport.backoff import Backoff
 from raftq.wire import documents
 from raftq.wire.names import done_queue
-from raftq.worker import commits
+from raftq.worker.outcomes import commits
 from raftq.workflows import journal, runner
 from raftq_cluster.core.restore import restore
 

@@ -20,7 +20,7 @@ from raftq.errors import InvalidRequest, RaftqError
 from raftq.model.tasks import Task
 from raftq.transport.backoff import Backoff
 from raftq.wire.documents import MAX_CLAIM_QUEUES
-from raftq.worker.claims import Claims
+from raftq.worker.leases.claims import Claims
 
 WAIT_S: Final = 20  # how long one claim waits for tasks
 MAX_CLAIM: Final = 100  # the most tasks that one claim asks for

@@ -28,7 +28,7 @@ from raftq.jobs.serialization.json_types import (
 )
 from raftq.model.values import is_array
 from raftq.wire.job_header import META, NO_HEADER, VALIDATED, JobHeader, ValueMeta
-from raftq.worker.signatures import annotations_of, signature_of
+from raftq.worker.calls.signatures import annotations_of, signature_of
 
 _RESULT: Final = "result"  # the name of a result in errors
 _SCALARS: Final = (str, int, float, bool)  # encoding and decoding leave them as they are

@@ -15,8 +15,8 @@ import msgspec
 from raftq.jobs.serialization.json_types import encode_custom
 from raftq.wire.formats import check_nesting
 from raftq.wire.journal.entries import MAX_ERROR_BYTES, MAX_PAYLOAD_NESTING, StoredError
-from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
+from raftq.worker.outcomes.error_text import format_error
 
 NOT_JSON: Final = object()
 # A step's closure or an exception may refer to a model's weights, which are too large to convert.

@@ -3,7 +3,7 @@
 :class:`HandlerFunction` starts a handler, which can be ``async def`` or not, and takes one parameter or two.
 :class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`StopFlag`), and the
 handler sets new values for its task. Both are public views of a :class:`HandlerChannel`, which is the worker's side.
-:mod:`raftq.worker.leases` explains how the values are written.
+:mod:`raftq.worker.leases.leases` explains how the values are written.
 """
 
 import asyncio
@@ -20,11 +20,11 @@ from msgspec import UNSET
 from raftq.client.calls import NodeLimits
 from raftq.errors import DependencyError
 from raftq.model.tasks import Modification, Task
-from raftq.worker.attempt_threads import AttemptThreads
-from raftq.worker.interrupts import call_directly
-from raftq.worker.signatures import signature_of
+from raftq.worker.calls.attempt_threads import AttemptThreads
+from raftq.worker.calls.interrupts import call_directly
+from raftq.worker.calls.signatures import signature_of
+from raftq.worker.calls.threads import DaemonThreads
 from raftq.worker.streams import StreamWriter
-from raftq.worker.threads import DaemonThreads
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
@@ -104,7 +104,7 @@ class HandlerChannel:
         self.steps: RunningSteps | None = None
         self.has_progressed = False  # whether this run of a job has set its progress
 
-        # For the write loop in :mod:`raftq.worker.leases`.
+        # For the write loop in :mod:`raftq.worker.leases.leases`.
         self.latest_contents = UNCHANGED
         self.latest_status: Mapping[str, Any] | None = None
         self._wake_writer = wake_writer

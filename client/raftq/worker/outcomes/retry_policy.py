@@ -19,9 +19,9 @@ from raftq.model.tasks import Modification, Task, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
-from raftq.worker.completions import DONE, Completion, with_lists
-from raftq.worker.error_text import format_error, truncate
 from raftq.worker.exceptions import CannotContinue, Reject, RetryError, Snooze, errors_in
+from raftq.worker.outcomes.completions import DONE, Completion, with_lists
+from raftq.worker.outcomes.error_text import format_error, truncate
 
 _log = logging.getLogger("raftq.worker")
 

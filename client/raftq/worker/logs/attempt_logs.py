@@ -19,7 +19,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftq.wire.history import MAX_LOG_BYTES
-from raftq.worker.error_text import headline
+from raftq.worker.outcomes.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500
 STDERR_HANDLER: Final = "raftq.stderr"  # the name of the handler of ``logging_to_stderr``

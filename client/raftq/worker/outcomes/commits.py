@@ -25,8 +25,8 @@ from raftq.model.tasks import Change, Delete, Modification, Target, Task
 from raftq.transport.api import UPLOAD_MODE, WAITS_FOR_CAPACITY, UploadMode, UploadNeeded
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
-from raftq.worker.completions import Operations, with_versions
-from raftq.worker.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseRenewer
+from raftq.worker.outcomes.completions import Operations, with_versions
 from raftq.worker.stats import WorkerStats
 
 # The maximum number of commits in one request. If all only delete tasks, without results, the limit is MAX_PARTS.

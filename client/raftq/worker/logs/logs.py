@@ -17,10 +17,10 @@ from raftq.wire.durations import MINUTE_MS, format_duration
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
-from raftq.worker.attempt_logs import STDERR_HANDLER, JobLogHandler
-from raftq.worker.completions import Completion
-from raftq.worker.contexts import run_in_copy
-from raftq.worker.error_text import frames_of, headline, own_message
+from raftq.worker.logs.attempt_logs import STDERR_HANDLER, JobLogHandler
+from raftq.worker.logs.contexts import run_in_copy
+from raftq.worker.outcomes.completions import Completion
+from raftq.worker.outcomes.error_text import frames_of, headline, own_message
 
 # The maximum number of "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100

@@ -18,9 +18,9 @@ from raftq.model.task_logs import Emit
 from raftq.model.tasks import Change, Delete, Modification, Target, Task
 from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES, Snoozed
 from raftq.wire.printable import printable
-from raftq.worker.error_text import truncate
+from raftq.worker.calls.handlers import UNCHANGED, Contents, HandlerFunction
 from raftq.worker.exceptions import IncompatibleCode, ResultsRefused, Snooze
-from raftq.worker.handlers import UNCHANGED, Contents, HandlerFunction
+from raftq.worker.outcomes.error_text import truncate
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """The counter of ``WorkerStats`` that a commit increments. A cancelled task also counts as lost."""

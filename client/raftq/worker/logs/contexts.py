@@ -7,7 +7,7 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, ParamSpec, TypeVar
 
 from raftq.model.tasks import Task
-from raftq.worker.attempt_logs import AttemptLog, attempt_log
+from raftq.worker.logs.attempt_logs import AttemptLog, attempt_log
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.wire.printable import printable
-from raftq.worker.attempt_logs import attempt_log
-from raftq.worker.contexts import running_task
+from raftq.worker.logs.attempt_logs import attempt_log
+from raftq.worker.logs.contexts import running_task
 
 _NO_JOB: Final = {"raftq_job_id": "-", "raftq_function": "-", "raftq_attempt": 0}
 

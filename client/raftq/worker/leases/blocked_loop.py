@@ -1,6 +1,6 @@
 """Renew leases in a thread while a handler blocks the event loop.
 
-:mod:`raftq.worker.leases` renews them at all other times. Under gevent and eventlet, any greenlet can block that loop,
+:mod:`raftq.worker.leases.leases` renews them at all other times. Under gevent and eventlet, any greenlet can block that loop,
 so the thread is always one of the operating system.
 """
 
@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.model.tasks import Task
-from raftq.worker import os_threads
-from raftq.worker.leases import Lease, LeaseRenewer
+from raftq.worker.leases import os_threads
+from raftq.worker.leases.leases import Lease, LeaseRenewer
 
 CHECKS_PER_LEASE: Final = 8
 # The event loop renews a lease when half of it is over. After this fraction, the thread steps in.

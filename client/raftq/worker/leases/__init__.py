@@ -1,0 +1,1 @@
+"""Claim tasks, and keep their leases alive."""
