@@ -25,7 +25,7 @@ from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES as MAX_STORED_KE
 from raftq_cluster.servers.http.limits import MAX_HEADER_BYTES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
 from raftq_cluster.servers.http.requests import MAX_PARAMETERS
-from raftq_cluster.service import names
+from raftq_cluster.service.checks import names
 from raftq_cluster.service.limits import Limits
 
 Json = dict[str, Any]

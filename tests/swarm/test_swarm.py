@@ -38,7 +38,7 @@ from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.task_lists import ReadyTasks
 from raftq_cluster.core.tables.task_logs import TaskLogs
 from raftq_cluster.core.transitions import endings, lifecycle, log_time, owned_logs, stored_values
-from raftq_cluster.service import effects
+from raftq_cluster.service.checks import effects
 from tests.support.mutation import mutate
 from tests.support.reference_cycles import no_cyclic_garbage
 from tests.support.state_machine.task_table import modify

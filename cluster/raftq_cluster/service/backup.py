@@ -39,7 +39,7 @@ from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.history import deletions
-from raftq_cluster.service import names
+from raftq_cluster.service.checks import names
 from raftq_cluster.service.protocol.responses import decode_headers
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.version import VERSION as RAFTQ_VERSION

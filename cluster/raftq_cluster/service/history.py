@@ -23,8 +23,8 @@ from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
-from raftq_cluster.service import paths
-from raftq_cluster.service.names import check_key
+from raftq_cluster.service.checks import paths
+from raftq_cluster.service.checks.names import check_key
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 

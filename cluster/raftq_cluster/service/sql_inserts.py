@@ -17,12 +17,12 @@ from raftq_cluster.core import permissions
 from raftq_cluster.core.features import feature_refusal
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
 from raftq_cluster.core.handlers.schedules import RESERVED
+from raftq_cluster.service.checks.worker_data import protected_queues
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.worker_data import protected_queues
 
 _MAX_REASON_CHARS: Final = 500
 

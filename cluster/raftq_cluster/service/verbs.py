@@ -50,9 +50,11 @@ from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.process_memory import wait_any
-from raftq_cluster.service import paths, streams
 from raftq_cluster.service import shard_rules as rules
+from raftq_cluster.service import streams
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.checks import paths
+from raftq_cluster.service.checks.names import check_group, check_id, check_namespace, check_queue
 from raftq_cluster.service.diagnostics.failure_causes import explain, failure_documents
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import group_documents, reason_of
@@ -65,7 +67,6 @@ from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.jobs import actions, bulk, listing
 from raftq_cluster.service.jobs.rerun import rerun
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.names import check_group, check_id, check_namespace, check_queue
 from raftq_cluster.service.protocol import jobs, requests, responses
 from raftq_cluster.service.protocol.large_values import build, has_large_values, render
 from raftq_cluster.service.protocol.long_replies import (

@@ -18,9 +18,9 @@ from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.operations import with_header
 from raftq_cluster.core.permissions import Grants
-from raftq_cluster.service import paths
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.checks import paths
 from raftq_cluster.service.events.view import EVENTS_GONE
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.shard_rules import Forward

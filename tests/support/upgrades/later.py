@@ -131,7 +131,7 @@ def _add_operation(node: _Package) -> None:
     node.update("shards/placement", "_SLOW_PATH_KINDS", "|= {op.LATER_PAUSE}")
     node.update("shards/wire", "_OPERATIONS", "|= {op.LATER_PAUSE: op.LaterPause}")
     node.update(
-        "service/effects",
+        "service/checks/effects",
         "EFFECTS",
         "|= {op.LATER_PAUSE: EFFECTS[op.PAUSE_GROUP]._replace(needs=lambda it, _: [(ADMIN, it.queue, False)], may_need=lambda *_: 0)}",
     )

@@ -10,8 +10,8 @@ from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import decode
 from raftq_cluster.core import operations as op
+from raftq_cluster.service.checks.names import check_doc_key
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.names import check_doc_key
 from raftq_cluster.service.protocol import requests
 from raftq_cluster.service.refusals import Refusal
 

@@ -12,7 +12,7 @@ from tests.support.in_process.services import ask, token
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.history import rows
-from raftq_cluster.service.worker_data import protected_queues
+from raftq_cluster.service.checks.worker_data import protected_queues
 
 pytestmark = pytest.mark.asyncio
 

@@ -32,12 +32,12 @@ from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.dialects.sqs import catalog
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.opa import PolicyService
+from raftq_cluster.service.checks.worker_data import WORKER_FIELDS
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.sql_inserts import SqlInsertValidator
 from raftq_cluster.service.verbs import VERBS, call
-from raftq_cluster.service.worker_data import WORKER_FIELDS
 
 QUEUE: Final = "/shop/order"
 CELERY: Final = Location(None, "/shop")

@@ -11,8 +11,8 @@ from tests.support.in_process.services import ask, raft
 
 from raftq.wire.codes import CODES
 from raftq_cluster.core.outcomes import FailedPart, NotDone, Refused
+from raftq_cluster.service.checks.names import check_claimant, check_id, check_key, check_queue
 from raftq_cluster.service.ids import id_source
-from raftq_cluster.service.names import check_claimant, check_id, check_key, check_queue
 from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.protocol.requests import Builder
 from raftq_cluster.service.refusals import RETRY_AFTER_MS, Refusal, over_limit, refusal_of

@@ -37,7 +37,7 @@ from raftq_cluster.dialects.entroq.responses import (
 )
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.names import check_namespace
+from raftq_cluster.service.checks.names import check_namespace
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.quotas.tenants import Reservation

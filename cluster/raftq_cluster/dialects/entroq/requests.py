@@ -13,7 +13,7 @@ from raftq.wire.names import MAX_LEASE_MS
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.dialects.entroq.protojson import Message
-from raftq_cluster.service.names import (
+from raftq_cluster.service.checks.names import (
     check_claimant,
     check_doc_key,
     check_id,

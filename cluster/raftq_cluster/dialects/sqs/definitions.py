@@ -15,7 +15,7 @@ import msgspec
 from raftq.wire.names import SQS_PREFIX
 from raftq_cluster.dialects.sqs.errors import SqsError, invalid, missing, quoted
 from raftq_cluster.dialects.sqs.message_format import INVALID_CHARACTER
-from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.checks.names import check_queue
 
 PREFIX: Final = SQS_PREFIX
 NATIVE_PATH: Final = "/raftq/"

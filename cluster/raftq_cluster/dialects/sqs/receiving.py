@@ -36,7 +36,7 @@ from raftq_cluster.dialects.sqs.definitions import (
 from raftq_cluster.dialects.sqs.documents import Receive, Reply, Settle
 from raftq_cluster.dialects.sqs.errors import SqsError, in_range, invalid, missing
 from raftq_cluster.dialects.sqs.sending import sequence_number
-from raftq_cluster.service.names import check_claimant, check_id
+from raftq_cluster.service.checks.names import check_claimant, check_id
 from raftq_cluster.service.protocol.responses import checked, decode_headers
 from raftq_cluster.service.refusals import Refusal
 

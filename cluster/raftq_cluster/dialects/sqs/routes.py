@@ -25,7 +25,7 @@ from raftq_cluster.servers.http.admission import Client
 from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
 from raftq_cluster.servers.http.context import Route
 from raftq_cluster.servers.http.responses import Responses, retry_headers
-from raftq_cluster.service.names import MAX_CLAIMANT_BYTES
+from raftq_cluster.service.checks.names import MAX_CLAIMANT_BYTES
 from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
 

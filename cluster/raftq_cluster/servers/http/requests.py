@@ -13,7 +13,7 @@ from aiohttp import web
 
 from raftq.wire.formats import MEDIA_TYPE, MalformedError, bad_field, decode
 from raftq.wire.raw_values import with_raw_values
-from raftq_cluster.service.names import check_key
+from raftq_cluster.service.checks.names import check_key
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 
 T = TypeVar("T")

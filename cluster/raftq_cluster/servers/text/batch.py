@@ -24,7 +24,7 @@ from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE, Request
 from raftq_cluster.servers.text.replies import AckEnding, Renderer
 from raftq_cluster.service import verbs
 from raftq_cluster.service.api import ServiceApi, Shards
-from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.protocol.large_values import decode_large
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document

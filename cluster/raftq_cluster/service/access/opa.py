@@ -52,7 +52,7 @@ from raftq_cluster.core.permissions import (
     covers,
 )
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
-from raftq_cluster.service.effects import EFFECTS
+from raftq_cluster.service.checks.effects import EFFECTS
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS

@@ -18,7 +18,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 from raftq_cluster.core.positions import KIND
-from raftq_cluster.service.effects import EFFECTS
+from raftq_cluster.service.checks.effects import EFFECTS
 
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 _NOT_FOR_CLIENTS: Final = Refused("forbidden", "clients cannot send this operation")

@@ -34,11 +34,11 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.outcomes import DEPEND, Modified, Refused
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.checks.names import check_claimant, check_ids, check_key, check_queue
 from raftq_cluster.service.jobs import rules
 from raftq_cluster.service.jobs.ancestry import MAX_DEPTH, Ancestry
 from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, States, has_fields
 from raftq_cluster.service.jobs.rules import Plan
-from raftq_cluster.service.names import check_claimant, check_ids, check_key, check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.refusals import Refusal, refusal_of
 

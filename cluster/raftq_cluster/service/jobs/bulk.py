@@ -20,8 +20,8 @@ from raftq_cluster.core.field_types import WORKFLOW, owes_outcome
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.tables.task_state import has_holder
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.checks.names import check_claimant, check_queue
 from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, filter_of, queues_under
-from raftq_cluster.service.names import check_claimant, check_queue
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 

@@ -18,9 +18,9 @@ from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
-from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.checks import paths
+from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol.jobs import data_bytes
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import Refusal, refusal_of

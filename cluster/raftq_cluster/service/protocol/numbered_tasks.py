@@ -9,7 +9,7 @@ from typing import Final
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import MAX_NUMBER
-from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol.requests import Builder, check_value
 
 _CLAIMS_CACHED: Final = 256  # a worker sends the same ``deq`` again and again

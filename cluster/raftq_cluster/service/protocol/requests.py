@@ -28,9 +28,8 @@ from raftq_cluster.core.field_types import OptionalTuple, schedule_name, with_fi
 from raftq_cluster.core.request_header import HeaderTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.core.trimming import trimmed_operation
-from raftq_cluster.service import paths
-from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.names import (
+from raftq_cluster.service.checks import paths
+from raftq_cluster.service.checks.names import (
     check_claimant,
     check_doc_key,
     check_group,
@@ -41,6 +40,7 @@ from raftq_cluster.service.names import (
     check_queue,
     check_task_key,
 )
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.jobs import check_completion, completions_as_changes
 from raftq_cluster.service.protocol.task_logs import (
     job_header_of,

@@ -14,8 +14,8 @@ from raftq.wire.job_header import raw_header
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
 from raftq.wire.sizes import MAX_DECODED_BYTES, MAX_ENVELOPE_BYTES, MAX_VALUE_BYTES
 from raftq_cluster.core import operations as op
+from raftq_cluster.service.checks.names import check_id, check_queue, check_task_key
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.names import check_id, check_queue, check_task_key
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 MAX_CHUNKS: Final = 2_000  # in one modification; each takes the state machine some microseconds

@@ -28,7 +28,7 @@ from raftq_cluster.core.handlers.ceilings import SHARE_RATIO, exceeded, is_over_
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixCap, StoreLimit
-from raftq_cluster.service.effects import EFFECTS
+from raftq_cluster.service.checks.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
 HEADROOM_DIVISOR: Final = 4  # work in progress can exceed ``max_stored_bytes`` by up to a quarter

@@ -23,11 +23,11 @@ from raftq_cluster.core.operations import UNLIMITED
 from raftq_cluster.core.outcomes import Modified, Refused
 from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Time
-from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.checks import paths
+from raftq_cluster.service.checks.names import check_queue, check_task_key
 from raftq_cluster.service.jobs import rules
 from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, queues_under
-from raftq_cluster.service.names import check_queue, check_task_key
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.requests import with_fingerprint
 from raftq_cluster.service.protocol.responses import checked, task_document

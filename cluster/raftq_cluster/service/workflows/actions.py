@@ -32,7 +32,7 @@ from raftq_cluster.core.outcomes import Modified, Outcome
 from raftq_cluster.core.queries import Statuses
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.jobs import data_bytes
 from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute, holding

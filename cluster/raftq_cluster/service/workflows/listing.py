@@ -19,8 +19,8 @@ from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.handlers.workflow_list import listed_bytes
 from raftq_cluster.core.outcomes import StatusRow, TaskRow
-from raftq_cluster.service import paths
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.checks import paths
 from raftq_cluster.service.protocol.jobs import ENDED_STATES
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.responses import task_document, value_start

@@ -23,8 +23,8 @@ from raftq_cluster.core.permissions import (
     Grants,
     allows,
 )
-from raftq_cluster.service.paths import patterns_of, permitted
-from raftq_cluster.service.worker_data import protected_queues
+from raftq_cluster.service.checks.paths import patterns_of, permitted
+from raftq_cluster.service.checks.worker_data import protected_queues
 
 Need: TypeAlias = tuple[int, str, bool]
 """A permission, the name on which it is needed, and whether that is a namespace. ``ADMIN`` is needed on a pattern."""

@@ -1,0 +1,1 @@
+"""Check the parts of a request, before anything is submitted."""
