@@ -5,7 +5,7 @@ use a task at a time:
 
     a renewal   once half of any lease has passed, for all leases of which a third has passed
     a write     of a value or job header that the running handler has set, or of ``expired_leases``
-    a fallback  a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.leases.blocked_loop`)
+    a fallback  a renewal by another thread, while the event loop is blocked (:mod:`raftq.worker.leases.blocked_loop`)
     the commit  which first freezes the lease: it waits for the other three, and keeps them from starting
 
 The one exception is that a fallback cannot wait for a request of the blocked event loop. Then both may get a new
