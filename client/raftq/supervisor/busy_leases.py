@@ -6,28 +6,28 @@ from typing import Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.worker.deadlines import Deadlines
 from raftq.worker.leases.blocked_loop import CHECKS_PER_LEASE
 from raftq.worker.leases.leases import MAX_BATCH, RENEW_LATEST
+from raftq.worker.shared_state import SharedState
 
 _log: Final = logging.getLogger("raftq.supervisor")
 
 
-async def renew_and_rest(pid: int, deadlines: Deadlines) -> None:
+async def renew_and_rest(pid: int, shared: SharedState) -> None:
     """Connect as the worker, and renew its overdue leases. Return when it is time to check them again."""
-    claimant, lease_s, urls, credentials = deadlines.login
+    claimant, lease_s, urls, credentials = shared.login
     try:
         async with AsyncClient(urls, credentials=credentials, claimant=claimant) as client:
-            if count := await renew_overdue(client, deadlines):
+            if count := await renew_overdue(client, shared):
                 _log.info("a function holds the GIL of process %d; leases renewed: %d", pid, count)
     except RaftqError as error:
         _log.warning("cannot renew the leases of process %d, whose GIL is held: %s", pid, error)
     await asyncio.sleep(lease_s / CHECKS_PER_LEASE)
 
 
-async def renew_overdue(client: AsyncClient, deadlines: Deadlines) -> int:
+async def renew_overdue(client: AsyncClient, shared: SharedState) -> int:
     """Renew only the leases that the worker should have renewed, because each new version costs it a request."""
-    claims, lease_s = {it.task_id: it for it in deadlines.claims()}, deadlines.login.lease_s
+    claims, lease_s = {it.task_id: it for it in shared.claims()}, shared.login.lease_s
     if not claims:
         return 0
     held = await client.tasks(

@@ -21,8 +21,8 @@ from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import SourceWatcher
 from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, STARTING, WORKING
 from raftq.worker import Worker
-from raftq.worker.deadlines import Deadlines
 from raftq.worker.execution import TaskRun
+from raftq.worker.shared_state import SharedState
 from raftq.worker.signals import install_signal_handlers
 from raftq.worker.worker import control_of
 
@@ -39,7 +39,7 @@ class SupervisedWorker:
 
     Args:
         pipe: file descriptor of the pipe to the supervisor.
-        deadlines: the memory that is shared with it.
+        shared: the memory that is shared with it.
         max_memory_bytes: above this resident size, the worker finishes its tasks and exits; 0 means no limit.
         reload: exit when a source file changes.
     """
@@ -49,13 +49,13 @@ class SupervisedWorker:
     def __init__(
         self,
         pipe: int,
-        deadlines: Deadlines | None = None,
+        shared: SharedState | None = None,
         *,
         max_memory_bytes: int = 0,
         reload: bool = False,
     ) -> None:
         self._pipe = pipe
-        self._deadlines = deadlines or Deadlines()
+        self._shared = shared or SharedState()
         self._max_memory_bytes = max_memory_bytes
         self._sources = SourceWatcher() if reload else None
         self._worker: Worker | None = None
@@ -92,7 +92,7 @@ class SupervisedWorker:
         on_start = control.on_start
 
         async def before_claims(client: AsyncClient) -> None:
-            if death := self._deadlines.take_death():
+            if death := self._shared.take_death():
                 await report_death(worker, death)
             if on_start is not None:
                 await on_start(client)
@@ -104,7 +104,7 @@ class SupervisedWorker:
             self._is_loading = False
 
         self._is_loading = True
-        control.on_start, control.deadlines = before_claims, self._deadlines
+        control.on_start, control.shared = before_claims, self._shared
         control.on_blocked = lambda: self._retire(worker, "a function is blocked")
         self._worker = worker
 
@@ -148,14 +148,14 @@ class SupervisedWorker:
         """
         self._check_isolation(worker)
         control = control_of(worker)
-        if self._deadlines.is_executing() or not any(
+        if self._shared.is_executing() or not any(
             run.is_past_deadline() for run in control.active_runs
         ):
             is_set_aside = control.is_blocked or self._has_isolated
             beat = IDLE if control.idle_s > control.max_idle_s else WORKING
             beat = STARTING if self._is_loading else HEARTBEATS.get(worker.state, beat)
             os.write(self._pipe, SET_ASIDE if is_set_aside else beat)
-        if worker.state == "running" and (death := self._deadlines.take_death()):
+        if worker.state == "running" and (death := self._shared.take_death()):
             reporting = report_death(worker, death)
             asyncio.run_coroutine_threadsafe(reporting, control.services.threads.loop)
         if self._sources is not None and self._sources.have_changed():

@@ -19,9 +19,9 @@ from raftq.errors import NotFound, RaftqError
 from raftq.model.tasks import Change, Task
 from raftq.wire.names import ENDED_LEASE_MS, MAX_EXPIRED_LEASES
 from raftq.worker import RetryError, Worker
-from raftq.worker.deadlines import Claim, Death, Limit
 from raftq.worker.execution import WorkerServices, WorkTimeoutError
 from raftq.worker.outcomes.retry_policy import RetryPolicy
+from raftq.worker.shared_state import Claim, Death, Limit
 from raftq.worker.worker import control_of
 
 MAX_CONCURRENT_REPORTS: Final = 50  # each reads its task's value

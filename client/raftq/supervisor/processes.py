@@ -16,7 +16,7 @@ from typing import Final
 from raftq.platforms import exited_child, has_exited, memory_file, parents
 from raftq.supervisor import orphan_guard
 from raftq.supervisor.busy_leases import renew_and_rest
-from raftq.worker.deadlines import SIZE_BYTES, Deadlines
+from raftq.worker.shared_state import SIZE_BYTES, SharedState
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
 # A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being terminated.
@@ -36,7 +36,7 @@ class WorkerProcess:
         orphan_guard.open_guard(os.getpid())  # start the guard before the worker
         memory = memory_file(SIZE_BYTES)
         os.set_inheritable(memory, True)
-        self.deadlines = Deadlines(memory)
+        self.shared = SharedState(memory)
         self._read_end, write_end = os.pipe()
         os.set_blocking(self._read_end, False)
         os.set_inheritable(write_end, True)
@@ -74,7 +74,7 @@ class WorkerProcess:
     def renew_leases(self) -> None:
         """Renew the worker's overdue leases in a thread, unless that has just been done."""
         if not self._renewal.is_alive():
-            renewing = renew_and_rest(self.pid, self.deadlines)
+            renewing = renew_and_rest(self.pid, self.shared)
             self._renewal = threading.Thread(target=asyncio.run, args=[renewing], daemon=True)
             self._renewal.start()
 
@@ -108,7 +108,7 @@ class WorkerProcess:
         return True
 
 
-def supervisor_pipe() -> tuple[int, Deadlines] | None:
+def supervisor_pipe() -> tuple[int, SharedState] | None:
     """Return the file descriptor of the pipe to the supervisor and their shared memory, or None without a supervisor.
 
     The environment variable is removed, so that child processes do not inherit it.
@@ -117,7 +117,7 @@ def supervisor_pipe() -> tuple[int, Deadlines] | None:
         return None
     pipe, memory = map(int, os.environ.pop(PIPE_VARIABLE).split())
     os.set_inheritable(memory, False)
-    return pipe, Deadlines(memory)
+    return pipe, SharedState(memory)
 
 
 def reap_orphans(known: Container[int]) -> None:

@@ -20,8 +20,8 @@ from raftq.supervisor.policy import (
     StopMode,
     overrun_grace_s,
 )
-from raftq.worker.deadlines import Deadlines, Death
 from raftq.worker.leases.leases import GIL_ADVICE
+from raftq.worker.shared_state import Death, SharedState
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
@@ -50,7 +50,7 @@ class Process(Protocol):
     """What the supervisor needs from a worker process."""
 
     pid: int
-    deadlines: Deadlines
+    shared: SharedState
 
     def read_heartbeats(self) -> bytes:
         """Return the heartbeats that have arrived since the last call."""
@@ -80,9 +80,9 @@ class WatchedWorker:
         self.has_started = False  # true from its first WORKING heartbeat on
         self.is_draining = False  # true once it drains, or was told to stop
         self.is_set_aside = False
-        self.is_busy = False  # see ``Deadlines.is_busy``
+        self.is_busy = False  # see ``SharedState.is_busy``
         self.is_idle = False
-        # See ``Deadlines.overdue``; after an abort, the reasons for it.
+        # See ``SharedState.overdue``; after an abort, the reasons for it.
         self.overruns: set[bytes] = set()
         self._was_aborted = False
         self._abort_reason = "it has not stopped in time"
@@ -100,7 +100,7 @@ class WatchedWorker:
         beats = self.process.read_heartbeats()
         # Its first task can freeze a worker before that has sent WORKING.
         self.has_started = (
-            self.has_started or WORKING in beats or bool(self.process.deadlines.claims())
+            self.has_started or WORKING in beats or bool(self.process.shared.claims())
         )
         self.is_draining = self.is_draining or DRAINING in beats
         self.is_set_aside = self.is_set_aside or SET_ASIDE in beats
@@ -110,9 +110,9 @@ class WatchedWorker:
             return code
         if self._escalation.mode < StopMode.ABORT:
             self._check_deadlines(now, is_frozen=not beats)
-        self.is_busy = not beats and self.process.deadlines.is_busy(now)
+        self.is_busy = not beats and self.process.shared.is_busy(now)
         if self.is_busy:
-            self.process.deadlines.was_busy = True
+            self.process.shared.was_busy = True
             self.process.renew_leases()
         is_frozen = self._heartbeat_timer.check(
             now, has_heartbeat=bool(beats) or self.is_busy, has_started=self.has_started
@@ -126,7 +126,7 @@ class WatchedWorker:
     def _check_deadlines(self, now: float, *, is_frozen: bool) -> None:
         earlier, self.overruns = (
             self.overruns,
-            self.process.deadlines.overdue(now, is_frozen=is_frozen),
+            self.process.shared.overdue(now, is_frozen=is_frozen),
         )
         if earlier & self.overruns:
             self.overruns &= earlier  # the others have become overdue only because of these
@@ -148,7 +148,7 @@ class WatchedWorker:
             name = next((it.name for it in signal.Signals if it == -code), f"signal {-code}")
             how = f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
         cause = f"process {self.process.pid} on {socket.gethostname()} {how}"
-        return self.process.deadlines.death(cause, self.overruns)
+        return self.process.shared.death(cause, self.overruns)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Start stopping the worker in the way that ``mode`` says."""
@@ -198,7 +198,7 @@ class Slot:
         for worker in set_aside[:-MAX_SET_ASIDE]:
             worker.stop(StopMode.RELEASE, now)
         for worker in self.workers:
-            worker.process.deadlines.is_crowded = len(set_aside) >= MAX_SET_ASIDE
+            worker.process.shared.is_crowded = len(set_aside) >= MAX_SET_ASIDE
 
     def stop_outdated(self, now: float) -> None:
         """Stop the outdated worker if its successor has begun to claim tasks."""
@@ -295,7 +295,7 @@ class Supervisor:
         # A worker that has started reports a death sooner than one that still imports its code.
         for worker in sorted(self.workers, key=lambda it: not it.has_started):
             if not (worker.is_draining or worker.is_busy or worker.overruns):
-                worker.process.deadlines.give_death(self._deaths)
+                worker.process.shared.give_death(self._deaths)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Stop all workers without replacing them."""
@@ -333,7 +333,7 @@ class Supervisor:
     def _on_exit(self, slot: Slot, worker: WatchedWorker, code: int, now: float) -> None:
         """Remove an exited worker. Stop everything if the command line seems wrong, otherwise plan a replacement."""
         slot.workers.remove(worker)
-        deaths = worker.process.deadlines.take_death(), worker.death(code)
+        deaths = worker.process.shared.take_death(), worker.death(code)
         self._deaths += [death for death in deaths if death and death.claims]
         if worker is slot.outdated:
             slot.outdated = None

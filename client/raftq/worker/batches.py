@@ -28,13 +28,13 @@ from raftq.model.tasks import Change, Modification, Task, next_attempt
 from raftq.worker.calls.attempt_threads import AttemptThreads
 from raftq.worker.calls.handlers import Context, channel_of
 from raftq.worker.calls.interrupts import InterruptibleCall, call_directly
-from raftq.worker.deadlines import Limit
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.logs.attempt_logs import AttemptLog
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
+from raftq.worker.shared_state import Limit
 
 _NO_CLAIM: Final = -1  # an overrun of this claim is charged to no task, and so counts as a crash
 _NAMED_JOBS: Final = 10  # in ``raftq_job_id`` of a log record
@@ -85,12 +85,12 @@ class BatchCall:
     def _start(self) -> None:
         services, handler, task = self._services, self._config.handler, self.contexts[0].task
         self.call = self._interruptible.run
-        if self._config.timeout_s is not None and (deadlines := services.deadlines):
+        if self._config.timeout_s is not None and (shared := services.shared):
             claims = task.claims if len(self.contexts) == 1 else _NO_CLAIM
             limit = Limit(task.id, claims, self._config.timeout_s)
-            self.call = partial(deadlines.call_in_thread, limit, self.call)
+            self.call = partial(shared.call_in_thread, limit, self.call)
             if handler.is_async:
-                watched = partial(deadlines.call_async, limit, handler.function)
+                watched = partial(shared.call_async, limit, handler.function)
                 handler = replace(handler, function=watched)
         log = self._share_log()
         name, variables = f"{task.queue} {task.id}", services.contexts.new(task, log)

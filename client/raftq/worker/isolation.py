@@ -41,7 +41,7 @@ class Isolation:
 
     async def run_one_of(self, suspects: list[TaskRun]) -> None:
         """Run one of these unstarted runs alone, and release the others. Claim nothing until this returns."""
-        if self._services.deadlines is not None and self._services.deadlines.is_crowded:
+        if self._services.shared is not None and self._services.shared.is_crowded:
             for run in suspects:
                 run.release_unstarted(RETRY_DELAY_MS)
             return

@@ -30,7 +30,6 @@ from raftq.wire.journal import entries as wire
 from raftq.worker.calls.attempt_threads import AttemptThreads
 from raftq.worker.calls.handlers import Context
 from raftq.worker.calls.interrupts import FunctionStopped, InterruptibleCall
-from raftq.worker.deadlines import Limit
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
 from raftq.worker.logs.attempt_logs import attempt_log
@@ -38,6 +37,7 @@ from raftq.worker.logs.contexts import running_task
 from raftq.worker.logs.logs import log_failed_step
 from raftq.worker.outcomes.completions import snooze_reason
 from raftq.worker.outcomes.error_text import headline
+from raftq.worker.shared_state import Limit
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
 from raftq.workflows.decoded import check_validated_size
@@ -181,7 +181,7 @@ class Attempt:
         self._loop = environment.services.threads.loop
         self._work: asyncio.Task[wire.Event] | None = self._loop.create_task(self._run())
         self._work.add_done_callback(self._on_work_done)
-        self._deadlines, self._lines = None, attempt_log.get().lines
+        self._shared, self._lines = None, attempt_log.get().lines
         if command.row.undoes and self._lines and not self._lines.pinned:
             self._lines.pin()
         err = environment.context.task.err
@@ -190,7 +190,7 @@ class Attempt:
         elif timeout_s := self._step.config.timeout_s:
             error = TimeoutError(f"{command.row.name} timed out after {timeout_s:g} s")
             self._timer = self._loop.call_later(timeout_s, self._interrupt, error)
-            task, self._deadlines = environment.context.task, environment.services.deadlines
+            task, self._shared = environment.context.task, environment.services.shared
             which = (
                 f"attempt {command.failures + 1} of step {command.number} has blocked its worker"
             )
@@ -277,7 +277,7 @@ class Attempt:
         call = self._call_async if self._step.is_async else self._call_in_thread
         try:
             result = await self._threads.await_(
-                self._deadlines.call_async(self._limit, call) if self._deadlines else call()
+                self._shared.call_async(self._limit, call) if self._shared else call()
             )
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event
             return self._event_for(only_error(error))
@@ -319,7 +319,7 @@ class Attempt:
     async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
         """Run the undo of a step whose result is only in memory, with the step's retries. Return its failure, if any."""
         failures, key = 0, f"{self._command.key}.undo"
-        self._deadlines = None
+        self._shared = None
         while True:
             try:
                 self._step = prepare(result)
@@ -397,9 +397,7 @@ class Attempt:
             with around(CurrentJob(self.state()), middlewares):
                 return call.run(self._step.call)
 
-        watched = (
-            partial(self._deadlines.call_in_thread, self._limit, run) if self._deadlines else run
-        )
+        watched = partial(self._shared.call_in_thread, self._limit, run) if self._shared else run
         result = await self._environment.services.threads.start(
             watched, None, self._command.row.name
         )

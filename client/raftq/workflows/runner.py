@@ -32,13 +32,13 @@ from raftq.wire.journal.forks import fork_advice, has_failed, resumed_journal
 from raftq.wire.names import MAX_EXPIRED_LEASES, SUSPECT_EXPIRED_LEASES
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.calls.handlers import Context, channel_of
-from raftq.worker.deadlines import Limit
 from raftq.worker.exceptions import CannotContinue, Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.logs.attempt_logs import attempt_log
 from raftq.worker.logs.contexts import running_task
 from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion
+from raftq.worker.shared_state import Limit
 from raftq.worker.streams import Output
 from raftq.workflows import children, compatibility, status
 from raftq.workflows.attempts import Attempt, StepEnvironment, name_of_attempt
@@ -773,10 +773,10 @@ class Runner:
 
 def _body_caller(program: Program, services: WorkerServices, task: Task) -> Callable[..., object]:
     """Return ``call(method, *args)`` for the methods of a machine that execute the body, which a supervisor watches."""
-    if services.deadlines is None:
+    if services.shared is None:
         return operator.call
     timeout_s = min(program.timeout_ms / 1_000 or MAX_BODY_S, MAX_BODY_S)
-    return partial(services.deadlines.call_on_loop, Limit(task.id, task.claims, timeout_s, "body"))
+    return partial(services.shared.call_on_loop, Limit(task.id, task.claims, timeout_s, "body"))
 
 
 def _result_bytes(events: Sequence[wire.Event]) -> int:

@@ -23,8 +23,8 @@ from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
 from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, STARTING, WORKING
-from raftq.worker.deadlines import Deadlines, Limit, Login
 from raftq.worker.execution import STUCK_S
+from raftq.worker.shared_state import Limit, Login, SharedState
 from raftq.worker.worker import control_of
 
 
@@ -233,8 +233,8 @@ async def test_blocked_step_fails_only_when_its_worker_is_about_to_exit(
 
 
 @pytest.mark.asyncio
-async def test_deadlines_name_coroutine_that_executes_and_not_its_neighbour(app, client, pipe):
-    deadlines, held, seen = Deadlines(), Held(), []
+async def test_shared_state_names_coroutine_that_executes_and_not_its_neighbour(app, client, pipe):
+    shared, held, seen = SharedState(), Held(), []
 
     @app.job(timeout=1)
     async def neighbour() -> None:
@@ -243,15 +243,15 @@ async def test_deadlines_name_coroutine_that_executes_and_not_its_neighbour(app,
     @app.job(timeout=5)
     async def blocker() -> None:
         await until(lambda: held.started)
-        seen.extend(deadlines.overdue(math.inf, is_frozen=True))
+        seen.extend(shared.overdue(math.inf, is_frozen=True))
 
     await neighbour.aenqueue()
     job = await blocker.aenqueue()
     worker = app.worker(client=client, concurrency=2)
-    SupervisedWorker(pipe[1], deadlines).watch(worker)
+    SupervisedWorker(pipe[1], shared).watch(worker)
     async with serving(worker):
         await until(lambda: worker.stats.done)
-        assert not deadlines.overdue(math.inf, is_frozen=True)
+        assert not shared.overdue(math.inf, is_frozen=True)
     assert seen == [msgpack.encode(Limit(job.id, 1, 5.0))]
 
 
@@ -262,7 +262,7 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
 ):
     await client.put("q")
     (task,) = await other.claim("q")
-    dead, deadlines, held, seen = Deadlines(), Deadlines(), Held(), []
+    dead, shared, held, seen = SharedState(), SharedState(), Held(), []
     dead.login = Login(other.claimant)
     dead.add_claim(task)
     worker, deaths = Worker(client, "q", handler=held), [dead.death("it has died", set())]
@@ -271,12 +271,12 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
         seen.append("it has died" in caplog.text)
 
     control_of(worker).on_start = on_start
-    supervised = SupervisedWorker(pipe[1], deadlines)
+    supervised = SupervisedWorker(pipe[1], shared)
     supervised.watch(worker)
-    deadlines.give_death([] if is_running else deaths)
+    shared.give_death([] if is_running else deaths)
     async with serving(worker):
         await until(lambda: seen)
-        deadlines.give_death(deaths)
+        shared.give_death(deaths)
         supervised.check(worker)
         await until(lambda: held.started)
     assert seen == [not is_running]
@@ -284,17 +284,17 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
 
 @pytest.mark.asyncio
 async def test_renew_overdue_renews_only_half_used_leases_of_busy_worker(client, other, clock):
-    deadlines = Deadlines()
-    deadlines.login = Login(client.claimant, 30)
-    assert await renew_overdue(client, deadlines) == 0
+    shared = SharedState()
+    shared.login = Login(client.claimant, 30)
+    assert await renew_overdue(client, shared) == 0
     for id_, lease in (("due", 30), ("fresh", 60), ("lost", 1), ("sibling", 30)):
         await client.put("q", id=id_)
         (task,) = await client.claim("q", lease=lease)
         if id_ != "sibling":
-            deadlines.add_claim(task)
+            shared.add_claim(task)
     clock.jump(16_000)
     await other.claim("q", lease=5)
-    assert await renew_overdue(client, deadlines) == 1
+    assert await renew_overdue(client, shared) == 1
     left_ms = {task.id: task.at - clock.time_ms() for task in await client.tasks("q")}
     assert left_ms == {"due": 30_000, "fresh": 44_000, "lost": 5_000, "sibling": 14_000}
 
@@ -303,7 +303,7 @@ async def test_renew_overdue_renews_only_half_used_leases_of_busy_worker(client,
 async def test_worker_does_not_start_task_that_it_lost_before_it_read_its_claim(
     client, other, clock, monkeypatch
 ):
-    deadlines, held, claim = Deadlines(), Held(), client.claim
+    shared, held, claim = SharedState(), Held(), client.claim
     for id_ in ("a", "b"):
         await client.put("q", id_, id=id_)
 
@@ -312,11 +312,11 @@ async def test_worker_does_not_start_task_that_it_lost_before_it_read_its_claim(
         tasks = await claim(*queues, **options)
         clock.jump(30_000)
         taken.extend(await other.claim("q"))
-        deadlines.was_busy = True
+        shared.was_busy = True
         return tasks
 
     taken, worker = [], Worker(client, "q", handler=held, concurrency=2)
-    control_of(worker).deadlines = deadlines
+    control_of(worker).shared = shared
     monkeypatch.setattr(client, "claim", claim_while_busy)
     async with serving(worker):
         await until(lambda: held.started)
@@ -366,10 +366,10 @@ async def test_blocked_worker_hands_workflow_over_after_its_step(app, client, pi
 async def test_worker_postpones_suspect_if_no_process_could_take_over(client, pipe):
     await client.put("q", id="suspect")
     await client.modify(changes=[(await client.task("suspect")).change(expired_leases=2)])
-    deadlines, held = Deadlines(), Held()
-    deadlines.is_crowded = True
+    shared, held = SharedState(), Held()
+    shared.is_crowded = True
     worker = Worker(client, "q", handler=held)
-    SupervisedWorker(pipe[1], deadlines).watch(worker)
+    SupervisedWorker(pipe[1], shared).watch(worker)
     async with serving(worker):
         await until(lambda: worker.stats.released)
     assert not held.started

@@ -21,7 +21,7 @@ from raftq.supervisor.supervisor import (
     Supervisor,
 )
 from raftq.transport.credentials import Credentials
-from raftq.worker.deadlines import Deadlines, Limit, Login
+from raftq.worker.shared_state import Limit, Login, SharedState
 from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
@@ -35,7 +35,7 @@ class Scripted:
 
     def __init__(self, pid: int, beat: bytes) -> None:
         self.pid = pid
-        self.deadlines = Deadlines()
+        self.shared = SharedState()
         self.beat = beat
         self.code: int | None = None
         self.signals: list[Signals] = []
@@ -140,7 +140,7 @@ def test_supervisor_aborts_worker_that_its_first_task_freezes_while_it_seems_to_
     machine = Machine(beat=STARTING)
     (frozen,) = machine.started
     frozen.beat = b""
-    frozen.deadlines.add_claim(TASK)
+    frozen.shared.add_claim(TASK)
     machine.pass_s(HEARTBEAT_TIMEOUT_S + 1)
     assert frozen.signals == [Signals.SIGABRT]
 
@@ -404,7 +404,7 @@ def test_supervisor_keeps_one_worker_claiming_however_many_are_set_aside() -> No
         machine.started[-1].beat = SET_ASIDE
         machine.pass_s(2)
         assert len(machine.started) == count + 1
-        assert machine.started[-1].deadlines.is_crowded == (count >= MAX_SET_ASIDE)
+        assert machine.started[-1].shared.is_crowded == (count >= MAX_SET_ASIDE)
     assert [it.signals for it in machine.started] == [[signal.SIGQUIT]] + [[]] * (MAX_SET_ASIDE + 1)
 
 
@@ -419,20 +419,20 @@ def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
     monkeypatch.setattr(time, "monotonic", lambda: machine.now)
     blocked, other = machine.started
     blocked.beat = beat
-    blocked.deadlines.add_claim(TASK)
+    blocked.shared.add_claim(TASK)
 
     def block() -> None:
         if loop_timeout_s is None:
             machine.pass_s(15)
         else:
-            blocked.deadlines.call_on_loop(Limit("loop", 1, loop_timeout_s), machine.pass_s, 15)
+            blocked.shared.call_on_loop(Limit("loop", 1, loop_timeout_s), machine.pass_s, 15)
 
-    blocked.deadlines.call_in_thread(Limit("thread", 1, 1), block)
+    blocked.shared.call_in_thread(Limit("thread", 1, 1), block)
     assert bool(blocked.signals) == bool(blamed)
-    assert other.deadlines.take_death() is None  # or two runs would overlap
+    assert other.shared.take_death() is None  # or two runs would overlap
     blocked.code = -signal.SIGKILL
     machine.pass_s(1)
-    assert [limit.task_id for limit in other.deadlines.take_death().overruns] == blamed
+    assert [limit.task_id for limit in other.shared.take_death().overruns] == blamed
 
 
 @pytest.mark.parametrize(
@@ -445,15 +445,15 @@ def test_supervisor_keeps_leases_of_silent_worker_only_while_def_is_within_timeo
     machine = Machine()
     monkeypatch.setattr(time, "monotonic", lambda: machine.now)
     busy, began = machine.started[0], machine.now
-    busy.beat, busy.deadlines.login = b"", Login("me", 30, urls)
+    busy.beat, busy.shared.login = b"", Login("me", 30, urls)
 
     def hold_gil() -> None:
         while not busy.signals:
             machine.pass_s(1)
 
-    getattr(busy.deadlines, method)(Limit("t", 1, 100), hold_gil)
+    getattr(busy.shared, method)(Limit("t", 1, 100), hold_gil)
     assert (busy.renewals, machine.now - began) == (renewals, aborted_after_s)
-    assert busy.deadlines.was_busy == bool(renewals)
+    assert busy.shared.was_busy == bool(renewals)
     assert ("holds the GIL for so long, raise --lease" in caplog.text) == (not renewals)
 
 
@@ -465,10 +465,10 @@ def test_supervisor_blames_overdue_neighbour_of_busy_function_only_if_it_uses_cp
     machine = Machine()
     monkeypatch.setattr(time, "monotonic", lambda: machine.now)
     busy = machine.started[0]
-    busy.beat, busy.deadlines.login = b"", Login("me", 30, ("raftq://node",))
+    busy.beat, busy.shared.login = b"", Login("me", 30, ("raftq://node",))
     if not uses_cpu:  # this thread does, because it runs the supervisor
         monkeypatch.setattr(threading, "get_native_id", lambda: 0)
-    call = busy.deadlines.call_in_thread
+    call = busy.shared.call_in_thread
     call(Limit("long", 1, 100), call, Limit("short", 1, 1), machine.pass_s, 60)
     assert bool(busy.signals) == uses_cpu
 
@@ -481,7 +481,7 @@ def test_supervisor_blames_overdue_neighbour_of_busy_function_only_if_it_uses_cp
 def test_supervisor_passes_claims_of_dead_worker_on_until_one_takes_them(code, how) -> None:
     machine = Machine(count=1)
     (first,) = machine.started
-    first.deadlines.add_claim(TASK)
+    first.shared.add_claim(TASK)
     if code is None:
         first.beat = b""
         machine.pass_s(HEARTBEAT_TIMEOUT_S + 1)
@@ -489,14 +489,14 @@ def test_supervisor_passes_claims_of_dead_worker_on_until_one_takes_them(code, h
     machine.pass_s(3)
     machine.started[1].code = 1
     machine.pass_s(3)
-    death = machine.started[2].deadlines.take_death()
+    death = machine.started[2].shared.take_death()
     assert death.cause.startswith(f"process 0 on {socket.gethostname()} {how}")
     assert [claim.task_id for claim in death.claims] == [TASK.id]
     machine.pass_s(1)
-    assert machine.started[2].deadlines.take_death() is None
+    assert machine.started[2].shared.take_death() is None
 
 
 def test_login_accepts_credentials_with_a_path(tmp_path):
-    deadlines = Deadlines()
-    deadlines.login = Login("me", 30, ("raftqs://node",), Credentials(token="t", ca=tmp_path))
-    assert deadlines.login.credentials == Credentials(token="t", ca=str(tmp_path))
+    shared = SharedState()
+    shared.login = Login("me", 30, ("raftqs://node",), Credentials(token="t", ca=tmp_path))
+    assert shared.login.credentials == Credentials(token="t", ca=str(tmp_path))

@@ -11,7 +11,7 @@ from tests.support.client.workers import serving
 import raftq
 from raftq.errors import InvalidRequest
 from raftq.testing import MemoryQueue
-from raftq.worker.deadlines import Deadlines
+from raftq.worker.shared_state import SharedState
 from raftq.worker.worker import control_of
 from raftq.workflows import replay_cache
 from raftq.workflows.replay_cache import ReplayCache
@@ -71,10 +71,10 @@ async def test_supervisor_watches_the_finally_block_of_an_evicted_body(app, log)
             await flow.receive("paid")
             await flow.receive("packed")
         finally:
-            log.append(deadlines.is_executing())
+            log.append(shared.is_executing())
 
     with MemoryQueue().client() as app.client:
-        deadlines = control_of(worker := app.worker()).deadlines = Deadlines()
+        shared = control_of(worker := app.worker()).shared = SharedState()
         async with serving(worker):
             await (await order.aenqueue()).asend("paid", wait="1m")
             assert not log

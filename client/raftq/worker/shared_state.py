@@ -91,7 +91,7 @@ class _Watch:
 _current_watch: Final = ContextVar[_Watch | None]("raftq_watch", default=None)
 
 
-class Deadlines:
+class SharedState:
     """The memory that one worker shares with its supervisor, in the file ``descriptor``; -1 for a single process."""
 
     def __init__(self, descriptor: int = -1) -> None:
@@ -255,8 +255,8 @@ class Deadlines:
 class _Marked(Coroutine[Any, Any, Any]):
     """A coroutine whose row is marked while it executes."""
 
-    def __init__(self, deadlines: Deadlines, watch: _Watch, work: Coroutine[Any, Any, Any]) -> None:
-        self._execute, self._watch, self._work = deadlines.execute, watch, work
+    def __init__(self, shared: SharedState, watch: _Watch, work: Coroutine[Any, Any, Any]) -> None:
+        self._execute, self._watch, self._work = shared.execute, watch, work
 
     def send(self, value: Any = None) -> Any:
         return self._execute(self._watch, self._work.send, value)
