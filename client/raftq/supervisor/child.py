@@ -87,7 +87,7 @@ class SupervisedWorker:
             self._stopped.set()  # stops the heartbeats, so a process that fails to exit is killed
 
     def watch(self, worker: Worker) -> None:
-        """Send the heartbeats for this worker from now on, and retire it if one of its functions is blocked."""
+        """Send the heartbeats for this worker from now on, and retire it if one of its functions is stuck."""
         control = control_of(worker)
         on_start = control.on_start
 
@@ -105,15 +105,15 @@ class SupervisedWorker:
 
         self._is_loading = True
         control.on_start, control.shared = before_claims, self._shared
-        control.on_blocked = lambda: self._retire(worker, "a function is blocked")
+        control.on_stuck = lambda: self._retire(worker, "a function is stuck")
         self._worker = worker
 
-    def exit_if_blocked(self, code: int) -> None:
-        """End the process without waiting for its threads, if a function was blocked.
+    def exit_if_stuck(self, code: int) -> None:
+        """End the process without waiting for its threads, if a function was stuck.
 
         Python would wait for a thread pool of that function, which would keep working beside the task's next attempt.
         """
-        if self._worker is not None and control_of(self._worker).is_blocked:
+        if self._worker is not None and control_of(self._worker).is_stuck:
             atexit._run_exitfuncs()  # os._exit would skip the exit hooks
             sys.stdout.flush()
             os._exit(code)
@@ -151,7 +151,7 @@ class SupervisedWorker:
         if self._shared.is_executing() or not any(
             run.is_past_deadline() for run in control.active_runs
         ):
-            is_set_aside = control.is_blocked or self._has_isolated
+            is_set_aside = control.is_stuck or self._has_isolated
             beat = IDLE if control.idle_s > control.max_idle_s else WORKING
             beat = STARTING if self._is_loading else HEARTBEATS.get(worker.state, beat)
             os.write(self._pipe, SET_ASIDE if is_set_aside else beat)
@@ -181,6 +181,6 @@ class SupervisedWorker:
             _log.warning("%s; another one takes over, and this one finishes its tasks", reason)
             worker.stop_when_done()
             control = control_of(worker)
-            for run in control.active_runs if control.is_blocked else ():
+            for run in control.active_runs if control.is_stuck else ():
                 # A workflow leaves after its running steps.
                 run.lease.context.is_worker_stopping = True

@@ -29,7 +29,7 @@ IDLE: Final = WORKING + b"i"  # the same, if it has had no task for longer than 
 # The heartbeat of a draining worker. It contains WORKING because it also proves that the
 # worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
 DRAINING: Final = WORKING + b"l"
-# The heartbeat of a worker that claims no more tasks because a function is blocked, or because a suspect runs alone.
+# The heartbeat of a worker that claims no more tasks because a function is stuck, or because a suspect runs alone.
 SET_ASIDE: Final = DRAINING + b"a"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})

@@ -158,7 +158,7 @@ class Attempt:
     """Starts at once, and calls ``on_end`` with its outcome when the function has ended or is abandoned.
 
     Its output is stored before that.
-    A function that still runs ``STUCK_S`` after its interruption is reported to the worker as blocked.
+    A function that still runs ``STUCK_S`` after its interruption is reported to the worker as stuck.
     """
 
     def __init__(
@@ -175,7 +175,7 @@ class Attempt:
         self._call: InterruptibleCall | None = None  # while a thread runs the function
         self._threads = AttemptThreads()
         self._state: _StepState | None = None
-        self._is_stopped = self.is_workflow_cancelled = self.is_blocked = False
+        self._is_stopped = self.is_workflow_cancelled = self.is_stuck = False
         self._interruption: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
         self._loop = environment.services.threads.loop
@@ -204,7 +204,7 @@ class Attempt:
         self._interrupt(FunctionStopped("the step was cancelled"))
 
     def abandon(self) -> None:
-        """End with the reason of the interruption, although the function is still blocked."""
+        """End with the reason of the interruption, although the function is still stuck."""
         assert self._interruption is not None
         if self._work is not None:
             self._end(self._event_for(self._interruption))
@@ -215,16 +215,16 @@ class Attempt:
         self._interruption, self._threads.is_interrupted = reason, True
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(STUCK_S, self._report_blocked)
+        self._timer = self._loop.call_later(STUCK_S, self._report_stuck)
         if self._call is None:
             self._work.cancel()
         else:
             self._call.interrupt(reason)
 
-    def _report_blocked(self) -> None:
+    def _report_stuck(self) -> None:
         services, task = self._environment.services, self._environment.context.task
-        self.is_blocked = True
-        services.on_blocked(f"the step {self._command.row.name} of task {task.id}")
+        self.is_stuck = True
+        services.on_stuck(f"the step {self._command.row.name} of task {task.id}")
         services.notify()
 
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:

@@ -132,12 +132,12 @@ class Runner:
         self._poll_at_s = 0.0
         self._wakeup.set()
 
-    def is_blocked(self) -> bool:
-        """Return whether steps are running, and all of them are blocked."""
-        return bool(self._attempts) and all(it.is_blocked for it in self._attempts.values())
+    def is_stuck(self) -> bool:
+        """Return whether steps are running, and all of them are stuck."""
+        return bool(self._attempts) and all(it.is_stuck for it in self._attempts.values())
 
     def abandon(self) -> None:
-        """End the blocked steps without waiting for their functions."""
+        """End the stuck steps without waiting for their functions."""
         for attempt in list(self._attempts.values()):
             attempt.abandon()
 
@@ -753,7 +753,7 @@ class Runner:
             self._journal.unstored_attempts[command.number] = name_of_attempt(command)
         if not self._attempts:
             channel_of(self._context).steps = None
-        elif self.is_blocked():
+        elif self.is_stuck():
             self._services.notify()
         if isinstance(output.error, Snooze):
             self._events.pop()

@@ -163,7 +163,7 @@ def test_work_sigterm_lets_job_finish(shop: Shop) -> None:
     assert job.result(timeout=PATIENCE_S) == "go"
 
 
-def test_work_replaces_process_with_blocked_job_after_its_other_jobs(shop: Shop) -> None:
+def test_work_replaces_process_with_stuck_job_after_its_other_jobs(shop: Shop) -> None:
     # With this lease, the supervisor would take long to kill a process that fails to exit.
     with shop.work("--processes", "1", "--concurrency", "3", "--lease", "10m"):
         healthy = shop.enqueue("wait_for", "go")

@@ -152,16 +152,14 @@ def hang(monkeypatch) -> Iterator[Callable[[], None]]:
 
 
 @pytest.mark.asyncio
-async def test_blocked_job_fails_alone_when_the_others_have_finished(
-    app, client, clock, pipe, hang
-):
+async def test_stuck_job_fails_alone_when_the_others_have_finished(app, client, clock, pipe, hang):
     held = Held()
 
     @app.job(keep="1h")
     async def healthy() -> None:
         await held(None)
 
-    blocked = await app.job(timeout=5)(hang).aenqueue()
+    stuck = await app.job(timeout=5)(hang).aenqueue()
     await healthy.aenqueue()
     worker = app.worker(client=client, concurrency=2)
     supervised = SupervisedWorker(pipe[1])
@@ -172,16 +170,16 @@ async def test_blocked_job_fails_alone_when_the_others_have_finished(
         supervised.check(worker)
         assert os.read(pipe[0], 10) == SET_ASIDE
         await clock.advance(60_000)  # longer than the lease and the drain
-        assert (await blocked.astatus()).state == "running"
+        assert (await stuck.astatus()).state == "running"
         held.go_on.set()
         await running
-    status = await blocked.astatus()
+    status = await stuck.astatus()
     assert (status.attempt, worker.stats.done, held.cancelled) == (1, 1, [])
     assert "timed out after 5 s" in status.error
 
 
 @pytest.mark.asyncio
-async def test_worker_exits_when_function_of_lost_task_is_blocked(client, clock, pipe, hang):
+async def test_worker_exits_when_function_of_lost_task_is_stuck(client, clock, pipe, hang):
     await client.put("q", id="t")
     worker = Worker(client, "q", handler=lambda _: hang())
     SupervisedWorker(pipe[1]).watch(worker)
@@ -195,7 +193,7 @@ async def test_worker_exits_when_function_of_lost_task_is_blocked(client, clock,
 
 @pytest.mark.parametrize("has_supervisor", [False, True])
 @pytest.mark.asyncio
-async def test_blocked_step_fails_only_when_its_worker_is_about_to_exit(
+async def test_stuck_step_fails_only_when_its_worker_is_about_to_exit(
     app: App, client, pipe, hang, has_supervisor, monkeypatch, caplog
 ):
     """Any earlier, its retry or a compensation would run beside it."""
@@ -220,7 +218,7 @@ async def test_blocked_step_fails_only_when_its_worker_is_about_to_exit(
     if has_supervisor:
         SupervisedWorker(pipe[1]).watch(worker)
     async with serving(worker) as running:
-        await until(lambda: f"hang of task {handle.id} is blocked" in caplog.text)
+        await until(lambda: f"hang of task {handle.id} is stuck" in caplog.text)
         for _ in range(5):  # a failure would be stored by now
             assert (await handle.astatus()).state == "running"
         if not has_supervisor:
@@ -343,7 +341,7 @@ async def test_worker_names_gil_only_if_it_has_lost_lease_that_it_did_not_renew(
 
 
 @pytest.mark.asyncio
-async def test_blocked_worker_hands_workflow_over_after_its_step(app, client, pipe):
+async def test_stuck_worker_hands_workflow_over_after_its_step(app, client, pipe):
     held = Held()
 
     @app.workflow
@@ -356,7 +354,7 @@ async def test_blocked_worker_hands_workflow_over_after_its_step(app, client, pi
     SupervisedWorker(pipe[1]).watch(worker)
     async with serving(worker) as running:
         await until(lambda: held.started)
-        control_of(worker).services.on_blocked("another function")
+        control_of(worker).services.on_stuck("another function")
         held.go_on.set()
         await running
     assert (len(held.started), worker.stats.released) == (1, 1)

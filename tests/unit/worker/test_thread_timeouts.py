@@ -161,7 +161,7 @@ async def test_shutdown_logs_and_abandons_stuck_function(
     async with serving(worker) as running:
         await until(lambda: handler.contexts)
         await clock.advance(5_000 + round(STUCK_S * 1_000))
-        assert "the function of task t is blocked" in caplog.text
+        assert "the function of task t is stuck" in caplog.text
         assert "raftq work --processes 1" in caplog.text
         (worker.stop_when_done if is_finishing else worker.stop)()
         await running

@@ -34,11 +34,11 @@ _USES_CONTEXT_CALL: Final = "uses_context_call"
 class RunningSteps(Protocol):
     """The steps that a workflow's handler is running."""
 
-    def is_blocked(self) -> bool:
+    def is_stuck(self) -> bool:
         """Return whether all of them still run long after their interruption."""
 
     def abandon(self) -> None:
-        """Record the blocked steps as failed. Only for a worker that is about to exit: a retry can then begin."""
+        """Record the stuck steps as failed. Only for a worker that is about to exit: a retry can then begin."""
 
 
 _DEFAULT_LIMITS: Final = NodeLimits()
