@@ -19,15 +19,15 @@ from raftq.supervisor.deaths import report_death
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, STARTING, WORKING
+from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, LOADING, CLAIMING
 from raftq.worker import Worker
 from raftq.worker.execution import TaskRun
 from raftq.worker.shared_state import SharedState
 from raftq.worker.signals import install_signal_handlers
 from raftq.worker.worker import control_of
 
-# The heartbeat for each state of a worker; the default is WORKING or IDLE.
-HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
+# The heartbeat for each state of a worker; the default is CLAIMING or IDLE.
+HEARTBEATS: Final = {"new": LOADING, "draining": DRAINING}
 # The heartbeat interval during startup. It is short, because the other workers wait for the first one.
 START_CHECK_INTERVAL_S: Final = 0.1
 
@@ -130,7 +130,7 @@ class SupervisedWorker:
             worker = self._worker
             try:
                 if worker is None:
-                    os.write(self._pipe, STARTING)
+                    os.write(self._pipe, LOADING)
                 else:
                     self.check(worker)
             except BrokenPipeError:  # the supervisor was killed
@@ -152,8 +152,8 @@ class SupervisedWorker:
             run.is_past_deadline() for run in control.active_runs
         ):
             is_set_aside = control.is_stuck or self._has_isolated
-            beat = IDLE if control.idle_s > control.max_idle_s else WORKING
-            beat = STARTING if self._is_loading else HEARTBEATS.get(worker.state, beat)
+            beat = IDLE if control.idle_s > control.max_idle_s else CLAIMING
+            beat = LOADING if self._is_loading else HEARTBEATS.get(worker.state, beat)
             os.write(self._pipe, SET_ASIDE if is_set_aside else beat)
         if worker.state == "running" and (death := self._shared.take_death()):
             reporting = report_death(worker, death)

@@ -10,7 +10,7 @@ from raftq.transport.backoff import Backoff
 
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
 # The heartbeat timeout of a worker that claims no tasks yet. Loading a model can hold the GIL for minutes.
-START_TIMEOUT_S: Final = 600.0
+LOAD_TIMEOUT_S: Final = 600.0
 MIN_HEARTBEAT_TIMEOUT_S: Final = 5.0  # the timeout is the lease, but at least this
 RELEASE_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
@@ -88,7 +88,7 @@ class HeartbeatTimer:
         else:
             self.seconds += min(now - self._checked_at, 2 * CHECK_INTERVAL_S)
         self._checked_at = now
-        return self.seconds > (self._limit_s if has_started else START_TIMEOUT_S)
+        return self.seconds > (self._limit_s if has_started else LOAD_TIMEOUT_S)
 
 
 class RestartBackoff:

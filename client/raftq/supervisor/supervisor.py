@@ -23,12 +23,12 @@ from raftq.supervisor.policy import (
 from raftq.worker.leases.leases import GIL_ADVICE
 from raftq.worker.shared_state import Death, SharedState
 
-STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
-WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
-IDLE: Final = WORKING + b"i"  # the same, if it has had no task for longer than --max-idle
-# The heartbeat of a draining worker. It contains WORKING because it also proves that the
-# worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
-DRAINING: Final = WORKING + b"l"
+LOADING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
+CLAIMING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
+IDLE: Final = CLAIMING + b"i"  # the same, if it has had no task for longer than --max-idle
+# The heartbeat of a draining worker. It contains CLAIMING because it also proves that the
+# worker has started: a worker can begin to drain before it has sent a CLAIMING heartbeat.
+DRAINING: Final = CLAIMING + b"l"
 # The heartbeat of a worker that claims no more tasks because a function is stuck, or because a suspect runs alone.
 SET_ASIDE: Final = DRAINING + b"a"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
@@ -77,7 +77,7 @@ class WatchedWorker:
     ) -> None:
         self.process = process
         self.started_at = now
-        self.has_started = False  # true from its first WORKING heartbeat on
+        self.has_started = False  # true from its first CLAIMING heartbeat on
         self.is_draining = False  # true once it drains, or was told to stop
         self.is_set_aside = False
         self.is_busy = False  # see ``SharedState.is_busy``
@@ -98,9 +98,9 @@ class WatchedWorker:
     def check(self, now: float) -> int | None:
         """Read the heartbeats and send due signals. Return the exit code, or None while the worker runs."""
         beats = self.process.read_heartbeats()
-        # Its first task can freeze a worker before that has sent WORKING.
+        # Its first task can freeze a worker before that has sent CLAIMING.
         self.has_started = (
-            self.has_started or WORKING in beats or bool(self.process.shared.claims())
+            self.has_started or CLAIMING in beats or bool(self.process.shared.claims())
         )
         self.is_draining = self.is_draining or DRAINING in beats
         self.is_set_aside = self.is_set_aside or SET_ASIDE in beats

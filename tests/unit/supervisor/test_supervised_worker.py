@@ -22,7 +22,7 @@ from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, STARTING, WORKING
+from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, LOADING, CLAIMING
 from raftq.worker.execution import STUCK_S
 from raftq.worker.shared_state import Limit, Login, SharedState
 from raftq.worker.worker import control_of
@@ -117,7 +117,7 @@ async def test_heartbeat_reports_starting_until_resources_are_open(app, client, 
         held.go_on.set()
         await until(lambda: worker.stats.done)
         supervised.check(worker)
-    assert os.read(pipe[0], 10) == STARTING + WORKING
+    assert os.read(pipe[0], 10) == LOADING + CLAIMING
 
 
 @pytest.mark.asyncio
@@ -132,7 +132,7 @@ async def test_idle_worker_tells_its_supervisor_and_keeps_claiming(client, clock
         await client.put("q")
         await until(lambda: held.started)
         supervised.check(worker)
-    assert os.read(pipe[0], 10) == IDLE + WORKING
+    assert os.read(pipe[0], 10) == IDLE + CLAIMING
 
 
 @pytest.fixture
@@ -374,7 +374,7 @@ async def test_worker_postpones_suspect_if_no_process_could_take_over(client, pi
     assert "crash isolation" in (await client.reason("suspect")).text
 
 
-@pytest.mark.parametrize(("concurrency", "beat"), [(1, WORKING), (2, SET_ASIDE)])
+@pytest.mark.parametrize(("concurrency", "beat"), [(1, CLAIMING), (2, SET_ASIDE)])
 @pytest.mark.asyncio
 async def test_worker_gives_way_for_suspect_unless_it_runs_alone_anyway(
     client, pipe, concurrency, beat
@@ -388,7 +388,7 @@ async def test_worker_gives_way_for_suspect_unless_it_runs_alone_anyway(
         await until(lambda: held.started)
         for _ in range(2):
             supervised.check(worker)
-    assert os.read(pipe[0], 10) == WORKING + beat
+    assert os.read(pipe[0], 10) == CLAIMING + beat
 
 
 def test_sources_detect_change_even_in_unimportable_file(tmp_path, monkeypatch):

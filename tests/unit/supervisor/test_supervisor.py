@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.supervisor.policy import ABORT_S, RELEASE_S, START_TIMEOUT_S, StopMode
+from raftq.supervisor.policy import ABORT_S, RELEASE_S, LOAD_TIMEOUT_S, StopMode
 from raftq.supervisor.signals import SignalledSupervisor, actions
 from raftq.supervisor.supervisor import (
     DRAINING,
@@ -26,7 +26,7 @@ from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
 HEARTBEAT_TIMEOUT_S = 30.0
-STARTING, WORKING = b"s", b"w"
+LOADING, CLAIMING = b"s", b"w"
 TASK = SimpleNamespace(id="t", created=1, claims=1, expired_leases=0)
 
 
@@ -57,7 +57,7 @@ class Scripted:
 class Machine:
     """A supervisor, the processes that it has started, and the time."""
 
-    def __init__(self, count: int = 2, beat: bytes = WORKING, concurrency: int = 2) -> None:
+    def __init__(self, count: int = 2, beat: bytes = CLAIMING, concurrency: int = 2) -> None:
         self.beat = beat
         self.has_room = True
         self.now = 1_000.0
@@ -137,7 +137,7 @@ def test_supervisor_aborts_then_kills_frozen_worker() -> None:
 
 
 def test_supervisor_aborts_worker_that_its_first_task_freezes_while_it_seems_to_load() -> None:
-    machine = Machine(beat=STARTING)
+    machine = Machine(beat=LOADING)
     (frozen,) = machine.started
     frozen.beat = b""
     frozen.shared.add_claim(TASK)
@@ -153,19 +153,19 @@ def test_supervisor_does_not_count_own_suspension_toward_heartbeat_timeout() -> 
     assert machine.started[0].signals == []
 
 
-@pytest.mark.parametrize("first_beat", [b"", STARTING])
+@pytest.mark.parametrize("first_beat", [b"", LOADING])
 @pytest.mark.slow
 def test_supervisor_allows_long_silence_while_worker_loads(first_beat: bytes) -> None:
     machine = Machine(count=1, beat=first_beat)
     machine.started[0].beat = b""
-    machine.pass_s(START_TIMEOUT_S - 1)
+    machine.pass_s(LOAD_TIMEOUT_S - 1)
     assert machine.started[0].signals == []
     machine.pass_s(2)
     assert machine.started[0].signals == [Signals.SIGABRT]
 
 
 def test_supervisor_starts_first_worker_alone_and_exits_if_it_fails() -> None:
-    machine = Machine(count=3, beat=STARTING)
+    machine = Machine(count=3, beat=LOADING)
     assert len(machine.started) == 1
     machine.started[0].code = 2
     machine.pass_s(1)
@@ -175,14 +175,14 @@ def test_supervisor_starts_first_worker_alone_and_exits_if_it_fails() -> None:
 
 @pytest.mark.parametrize("code", [None, 1])
 def test_supervisor_starts_others_while_first_worker_loads_or_fails_to(code: int | None) -> None:
-    machine = Machine(count=3, beat=STARTING)
+    machine = Machine(count=3, beat=LOADING)
     machine.started[0].code = code
     machine.pass_s(5)
     assert len(machine.supervisor.workers) == 3
 
 
 def test_supervisor_starts_others_if_first_worker_exits_between_checks() -> None:
-    machine = Machine(count=3, beat=STARTING)
+    machine = Machine(count=3, beat=LOADING)
     machine.started[0].beat, machine.started[0].code = DRAINING, 0
     machine.pass_s(1)
     assert len(machine.supervisor.workers) == 3
@@ -237,14 +237,14 @@ def test_sigusr1_starts_new_workers_while_old_ones_drain(concurrency: int) -> No
 
 def test_restart_keeps_old_worker_until_new_code_loads() -> None:
     machine = Machine(count=1)
-    machine.beat = STARTING
+    machine.beat = LOADING
     for _ in range(2):  # also if somebody is impatient
         machine.send(Signals.SIGUSR1)
         machine.pass_s(1)
         machine.started[-1].code = 2
         machine.pass_s(5)
     assert (machine.started[0].signals, machine.supervisor.is_stopped) == ([], False)
-    machine.beat = machine.started[-1].beat = WORKING
+    machine.beat = machine.started[-1].beat = CLAIMING
     machine.pass_s(20)
     assert machine.started[0].signals[0] == Signals.SIGUSR1
     assert machine.started[-1].signals == []
@@ -255,7 +255,7 @@ def test_failed_restart_log_mentions_no_rerun_tasks(
     caplog: pytest.LogCaptureFixture, code: int
 ) -> None:
     machine = Machine(count=1)
-    machine.beat = STARTING
+    machine.beat = LOADING
     machine.send(Signals.SIGUSR1)
     machine.pass_s(1)
     machine.started[-1].code = code
@@ -307,7 +307,7 @@ def test_supervisor_runs_at_most_two_workers_per_slot() -> None:
     assert len(machine.started) == 3
 
 
-@pytest.mark.parametrize("beat", [WORKING, IDLE + WORKING, DRAINING, b""])
+@pytest.mark.parametrize("beat", [CLAIMING, IDLE + CLAIMING, DRAINING, b""])
 def test_supervisor_drains_and_exits_only_when_all_workers_are_idle(beat: bytes) -> None:
     machine = Machine(concurrency=1)
     idle, other = machine.started
@@ -323,7 +323,7 @@ def test_supervisor_drains_and_exits_only_when_all_workers_are_idle(beat: bytes)
 
 
 def test_idle_supervisor_waits_for_loading_worker_unless_it_fails_to_load() -> None:
-    machine = Machine(beat=STARTING)
+    machine = Machine(beat=LOADING)
     machine.started[0].beat = IDLE
     machine.pass_s(5)
     assert machine.started[0].signals == []
@@ -333,7 +333,7 @@ def test_idle_supervisor_waits_for_loading_worker_unless_it_fails_to_load() -> N
 
 
 def test_supervisor_is_not_idle_if_no_worker_can_load() -> None:
-    machine = Machine(count=1, beat=STARTING)
+    machine = Machine(count=1, beat=LOADING)
     machine.started[0].code = 1
     machine.pass_s(2)
     assert len(machine.started) == 2
@@ -389,7 +389,7 @@ def test_actions_on_terminal_ignore_sigwinch_and_stop_on_sighup() -> None:
 def test_restart_failure_in_empty_slot_keeps_other_slots_running() -> None:
     machine = Machine()
     assert [worker.has_started for worker in machine.supervisor.workers] == [True, False]
-    machine.beat = STARTING
+    machine.beat = LOADING
     machine.send(Signals.SIGUSR1)
     machine.pass_s(1)
     machine.started[-1].code = 2
@@ -410,7 +410,7 @@ def test_supervisor_keeps_one_worker_claiming_however_many_are_set_aside() -> No
 
 @pytest.mark.parametrize(
     ("loop_timeout_s", "beat", "blamed"),
-    [(2, WORKING, ["loop"]), (2, b"", ["loop"]), (None, b"", ["thread"]), (None, WORKING, []), (60, WORKING, [])],
+    [(2, CLAIMING, ["loop"]), (2, b"", ["loop"]), (None, b"", ["thread"]), (None, CLAIMING, []), (60, CLAIMING, [])],
 )  # fmt: skip
 def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
     monkeypatch, loop_timeout_s, beat, blamed
