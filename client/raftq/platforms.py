@@ -10,7 +10,6 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from pathlib import Path
 from typing import Any, Final
 
 IS_POSIX: Final = hasattr(os, "fork")
@@ -97,10 +96,12 @@ def has_exited(pid: int) -> bool:
         return True
 
 
-def is_thread_running(native_id: int) -> bool:
-    """Return whether a thread of any process uses a CPU, or waits for one. Always False on macOS."""
-    with suppress(OSError):
-        return b"State:\tR" in Path(f"/proc/{native_id}/status").read_bytes()
+def is_stopped(pid: int) -> bool:
+    """Return whether a signal such as SIGSTOP, or a debugger, has stopped a process."""
+    import psutil
+
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
     return False
 
 

@@ -19,15 +19,13 @@ from raftq.supervisor.deaths import report_death
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, LOADING, CLAIMING
+from raftq.supervisor.states import CLAIMING, DRAINING, IDLE, LOADING, SET_ASIDE, WAITING
 from raftq.worker import Worker
 from raftq.worker.execution import TaskRun
 from raftq.worker.shared_state import SharedState
 from raftq.worker.signals import install_signal_handlers
 from raftq.worker.worker import control_of
 
-# The heartbeat for each state of a worker; the default is CLAIMING or IDLE.
-HEARTBEATS: Final = {"new": LOADING, "draining": DRAINING}
 # The heartbeat interval during startup. It is short, because the other workers wait for the first one.
 START_CHECK_INTERVAL_S: Final = 0.1
 
@@ -64,6 +62,7 @@ class SupervisedWorker:
         self._has_isolated = False  # for so long that another process takes over
         self._is_retiring = False
         self._is_loading = False  # from ``watch`` until the worker is ready to claim
+        self._awaits_change = False  # see ``wait_for_change``
 
     def start(self) -> None:
         """Start the heartbeat thread."""
@@ -121,6 +120,7 @@ class SupervisedWorker:
     def wait_for_change(self, error: BaseException) -> None:
         """After a startup error with ``reload``, wait until a loaded source file or one in the traceback changes."""
         assert self._sources is not None
+        self._awaits_change = True
         self._sources.add_traceback_files(error)
         while not self._sources.have_changed():
             self._stopped.wait(CHECK_INTERVAL_S)
@@ -130,7 +130,7 @@ class SupervisedWorker:
             worker = self._worker
             try:
                 if worker is None:
-                    os.write(self._pipe, LOADING)
+                    os.write(self._pipe, WAITING if self._awaits_change else LOADING)
                 else:
                     self.check(worker)
             except BrokenPipeError:  # the supervisor was killed
@@ -151,10 +151,7 @@ class SupervisedWorker:
         if self._shared.is_executing() or not any(
             run.is_past_deadline() for run in control.active_runs
         ):
-            is_set_aside = control.is_stuck or self._has_isolated
-            beat = IDLE if control.idle_s > control.max_idle_s else CLAIMING
-            beat = LOADING if self._is_loading else HEARTBEATS.get(worker.state, beat)
-            os.write(self._pipe, SET_ASIDE if is_set_aside else beat)
+            os.write(self._pipe, self._heartbeat(worker))
         if worker.state == "running" and (death := self._shared.take_death()):
             reporting = report_death(worker, death)
             asyncio.run_coroutine_threadsafe(reporting, control.services.threads.loop)
@@ -164,6 +161,16 @@ class SupervisedWorker:
             worker.stop()
         if not self._is_loading and 0 < self._max_memory_bytes < resident_bytes():
             self._retire(worker, "this process has reached its --max-memory")
+
+    def _heartbeat(self, worker: Worker) -> bytes:
+        control = control_of(worker)
+        if control.is_stuck or self._has_isolated:
+            return SET_ASIDE
+        if self._is_loading:
+            return WAITING if worker.state == "retrying" else LOADING
+        if worker.state == "draining":
+            return DRAINING
+        return IDLE if control.idle_s > control.max_idle_s else CLAIMING
 
     def _check_isolation(self, worker: Worker) -> None:
         """Give way to another process if one suspect pauses the claims at two checks, and exit after that suspect."""

@@ -3,7 +3,7 @@
 The first line that applies to a task decides how:
 
     it has not started                              it is released as it was claimed
-    it has blocked the process past its timeout     the timeout is its failure
+    it has caused an overrun                        the timeout is its failure
     it was alone, and its last lease expired too    the death is its failure and an expired lease; not for a workflow
     otherwise                                       its lease ends now, with the death as its error
 
@@ -53,9 +53,10 @@ async def _change_after(services: WorkerServices, task: Task, claim: Claim, deat
     policy, count = services.config(task.queue).policy, task.expired_leases
     if not claim.has_started:  # a suspect has lowered its count while it waited
         return replace(task.unclaim(), expired_leases=claim.expired_leases)
-    if limits := [it for it in death.overruns if (it.task_id, it.claims) == (task.id, task.claims)]:
-        return _change_after_overrun(policy, task, limits)
-    if count and task.kind != "workflow" and sum(it.has_started for it in death.claims) == 1:
+    if (limit := death.overrun) and (limit.task_id, limit.claims) == (task.id, task.claims):
+        return _change_after_overrun(policy, task, limit)
+    # An unstarted task is a neighbour too: it makes a process frozen that would otherwise be busy.
+    if count and task.kind != "workflow" and len(death.claims) == 1:
         queues = await services.client.queues(exact=task.queue)
         # Only a lease that expires makes the node apply its limit.
         if all(count + 1 < (it.max_expired_leases or MAX_EXPIRED_LEASES) for it in queues):
@@ -70,12 +71,11 @@ async def _change_after(services: WorkerServices, task: Task, claim: Claim, deat
     )
 
 
-def _change_after_overrun(policy: RetryPolicy, task: Task, limits: list[Limit]) -> Change:
-    kind, error = limits[0].kind, WorkTimeoutError(limits[0].timeout_s)
-    # The next claim finds these attempts in the error, and journals their failures.
+def _change_after_overrun(policy: RetryPolicy, task: Task, limit: Limit) -> Change:
+    kind, error = limit.kind, WorkTimeoutError(limit.timeout_s)
+    # The next claim finds this attempt in the error, and journals its failure.
     if kind == "step":
-        err = "; ".join(limit.step for limit in limits)
-        return task.change(delay=0, err=err, reason_code="step_failed")
+        return task.change(delay=0, err=limit.step, reason_code="step_failed")
     if kind == "body":  # it is never retried
         error.add_note(
             "the body of the workflow has blocked its worker: move the blocking call into a step"

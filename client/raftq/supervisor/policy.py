@@ -9,9 +9,10 @@ from typing import Final
 from raftq.transport.backoff import Backoff
 
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
-# The heartbeat timeout of a worker that claims no tasks yet. Loading a model can hold the GIL for minutes.
+# How long a worker may load. It doubles in a slot whenever a worker exceeds it, so that a slow load succeeds in the end.
 LOAD_TIMEOUT_S: Final = 600.0
 MIN_HEARTBEAT_TIMEOUT_S: Final = 5.0  # the timeout is the lease, but at least this
+CANCELLED_S: Final = 5.0  # how long a worker may stay busy with tasks that are cancelled
 RELEASE_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
 HEALTHY_S: Final = 10.0  # a worker that ran for longer than this resets the restart backoff
@@ -21,7 +22,7 @@ RESTART: Final = Backoff(0.5, 10.0)
 def overrun_grace_s(heartbeat_timeout_s: float) -> float:
     """Return how long a function may block its worker after its timeout.
 
-    A frozen worker's leases may be half over, and another process must record the failure within the rest.
+    A silent worker's leases may be half over, and another process must record the failure within the rest.
     """
     return min(heartbeat_timeout_s / 6, 10.0)
 
@@ -69,8 +70,8 @@ class SignalEscalation:
             yield number
 
 
-class HeartbeatTimer:
-    """Measures how long a worker has sent no heartbeat.
+class ConditionTimer:
+    """Measures how long a condition of a worker has lasted, such as its silence.
 
     At most two seconds count between two checks by the supervisor. So workers do not time out because the whole machine
     is overloaded or was suspended.
@@ -81,14 +82,18 @@ class HeartbeatTimer:
         self._limit_s = limit_s
         self._checked_at = now
 
-    def check(self, now: float, *, has_heartbeat: bool, has_started: bool = True) -> bool:
-        """Record one check, and return whether the worker has exceeded its heartbeat timeout."""
-        if has_heartbeat:
-            self.seconds = 0.0
-        else:
+    @property
+    def is_over(self) -> bool:
+        """Whether the condition has lasted for longer than the limit."""
+        return self.seconds > self._limit_s
+
+    def record(self, now: float, *, holds: bool) -> None:
+        """Record whether the condition holds at one check."""
+        if holds:
             self.seconds += min(now - self._checked_at, 2 * CHECK_INTERVAL_S)
+        else:
+            self.seconds = 0.0
         self._checked_at = now
-        return self.seconds > (self._limit_s if has_started else LOAD_TIMEOUT_S)
 
 
 class RestartBackoff:

@@ -13,9 +13,9 @@ from contextlib import suppress
 from subprocess import DEVNULL
 from typing import Final
 
-from raftq.platforms import exited_child, has_exited, memory_file, parents
+from raftq.platforms import exited_child, has_exited, is_stopped, memory_file, parents
 from raftq.supervisor import orphan_guard
-from raftq.supervisor.busy_leases import renew_and_rest
+from raftq.supervisor.busy_leases import BusyLeases
 from raftq.worker.shared_state import SIZE_BYTES, SharedState
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
@@ -58,6 +58,7 @@ class WorkerProcess:
         # The guard sends only its SIGKILL, because a worker begins to stop by itself when the pipe breaks.
         orphan_guard.guard(self.pid, send_sigterm=False)
         self._exit_code: int | None = None
+        self._leases = BusyLeases(self.shared)
         self._renewal = threading.Thread()
         # Set once the worker has exited: when the processes that it has left behind get SIGKILL.
         self._kill_at: float | None = None
@@ -74,9 +75,17 @@ class WorkerProcess:
     def renew_leases(self) -> None:
         """Renew the worker's overdue leases in a thread, unless that has just been done."""
         if not self._renewal.is_alive():
-            renewing = renew_and_rest(self.pid, self.shared)
+            renewing = self._leases.renew_and_rest(self.pid)
             self._renewal = threading.Thread(target=asyncio.run, args=[renewing], daemon=True)
             self._renewal.start()
+
+    def are_tasks_cancelled(self) -> bool:
+        """Return whether ``renew_leases`` has found all tasks of the worker cancelled."""
+        return self._leases.are_cancelled()
+
+    def is_stopped(self) -> bool:
+        """Return whether a signal or a debugger has stopped the process."""
+        return is_stopped(self.pid)
 
     def signal(self, number: int) -> None:
         """Send a signal, unless the process has already been reaped."""

@@ -14,23 +14,18 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from raftq.supervisor.policy import (
-    HeartbeatTimer,
+    CANCELLED_S,
+    LOAD_TIMEOUT_S,
+    ConditionTimer,
     RestartBackoff,
     SignalEscalation,
     StopMode,
     overrun_grace_s,
 )
+from raftq.supervisor.states import IDLE, WAITING, Health, Phase, phase_of
 from raftq.worker.leases.leases import GIL_ADVICE
-from raftq.worker.shared_state import Death, SharedState
+from raftq.worker.shared_state import Death, Limit, SharedState
 
-LOADING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
-CLAIMING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
-IDLE: Final = CLAIMING + b"i"  # the same, if it has had no task for longer than --max-idle
-# The heartbeat of a draining worker. It contains CLAIMING because it also proves that the
-# worker has started: a worker can begin to drain before it has sent a CLAIMING heartbeat.
-DRAINING: Final = CLAIMING + b"l"
-# The heartbeat of a worker that claims no more tasks because a function is stuck, or because a suspect runs alone.
-SET_ASIDE: Final = DRAINING + b"a"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})
 # The maximum number of workers in a slot. Otherwise tasks that never end would fill the memory with draining processes.
@@ -60,6 +55,14 @@ class Process(Protocol):
         """Renew the worker's overdue leases, without waiting."""
         ...
 
+    def are_tasks_cancelled(self) -> bool:
+        """Return whether ``renew_leases`` has found all tasks of the worker cancelled."""
+        ...
+
+    def is_stopped(self) -> bool:
+        """Return whether a signal or a debugger has stopped the process."""
+        ...
+
     def signal(self, number: int) -> None:
         """Send a signal."""
         ...
@@ -73,22 +76,36 @@ class WatchedWorker:
     """One worker process from its start to its end."""
 
     def __init__(
-        self, process: Process, drain_s: float, heartbeat_timeout_s: float, now: float
+        self,
+        process: Process,
+        drain_s: float,
+        heartbeat_timeout_s: float,
+        load_timeout_s: float,
+        now: float,
     ) -> None:
         self.process = process
         self.started_at = now
-        self.has_started = False  # true from its first CLAIMING heartbeat on
-        self.is_draining = False  # true once it drains, or was told to stop
-        self.is_set_aside = False
-        self.is_busy = False  # see ``SharedState.is_busy``
+        self.phase = Phase.LOADING
+        self.health = Health.RESPONSIVE  # it no longer changes after an abort
         self.is_idle = False
-        # See ``SharedState.overdue``; after an abort, the reasons for it.
-        self.overruns: set[bytes] = set()
-        self._was_aborted = False
+        self.load_timer = ConditionTimer(load_timeout_s, now)
+        self._silence_timer = ConditionTimer(heartbeat_timeout_s, now)
+        self._overrun_timer = ConditionTimer(overrun_grace_s(heartbeat_timeout_s), now)
+        self._cancelled_timer = ConditionTimer(CANCELLED_S, now)
+        self._overrun: Limit | None = None  # the culprit of ``Health.OVERRUN``
+        self._was_told_to_stop = self._was_aborted = False
         self._abort_reason = "it has not stopped in time"
-        self._overrun_timer = HeartbeatTimer(overrun_grace_s(heartbeat_timeout_s), now)
         self._escalation = SignalEscalation(drain_s)
-        self._heartbeat_timer = HeartbeatTimer(heartbeat_timeout_s, now)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the worker has finished loading."""
+        return self.phase > Phase.LOADING
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the worker claims no more tasks, or was told so."""
+        return self.phase >= Phase.DRAINING or self._was_told_to_stop
 
     @property
     def is_claiming(self) -> bool:
@@ -98,40 +115,64 @@ class WatchedWorker:
     def check(self, now: float) -> int | None:
         """Read the heartbeats and send due signals. Return the exit code, or None while the worker runs."""
         beats = self.process.read_heartbeats()
-        # Its first task can freeze a worker before that has sent CLAIMING.
-        self.has_started = (
-            self.has_started or CLAIMING in beats or bool(self.process.shared.claims())
-        )
-        self.is_draining = self.is_draining or DRAINING in beats
-        self.is_set_aside = self.is_set_aside or SET_ASIDE in beats
+        self.phase = max(self.phase, phase_of(beats))
+        if not self.has_started and self.process.shared.claims():
+            self.phase = Phase.CLAIMING  # its first task can silence it before it says so
         self.is_idle = beats.endswith(IDLE)
         code = self.process.poll()
         if code is not None:
             return code
         if self._escalation.mode < StopMode.ABORT:
-            self._check_deadlines(now, is_frozen=not beats)
-        self.is_busy = not beats and self.process.shared.is_busy(now)
-        if self.is_busy:
-            self.process.shared.was_busy = True
-            self.process.renew_leases()
-        is_frozen = self._heartbeat_timer.check(
-            now, has_heartbeat=bool(beats) or self.is_busy, has_started=self.has_started
-        )
-        if is_frozen and self._escalation.mode < StopMode.ABORT:
-            silent_s = self._heartbeat_timer.seconds
-            self._abort(f"frozen: no heartbeat for {silent_s:.0f} s. {GIL_ADVICE}", now)
+            self.load_timer.record(now, holds=not self.has_started and WAITING not in beats)
+            self._check_health(now, has_heartbeat=bool(beats))
+            if state := self._state_to_abort():
+                self._abort(state, now)
+            elif self.health is Health.BUSY:
+                self.process.shared.was_busy = True
+                self.process.renew_leases()
         self._send_due_signals(now)
         return None
 
-    def _check_deadlines(self, now: float, *, is_frozen: bool) -> None:
-        earlier, self.overruns = (
-            self.overruns,
-            self.process.shared.overdue(now, is_frozen=is_frozen),
-        )
-        if earlier & self.overruns:
-            self.overruns &= earlier  # the others have become overdue only because of these
-        if self._overrun_timer.check(now, has_heartbeat=earlier.isdisjoint(self.overruns)):
-            self._abort("blocked by a function that has timed out", now)
+    def _check_health(self, now: float, *, has_heartbeat: bool) -> None:
+        is_stopped = not has_heartbeat and self.process.is_stopped()
+        is_busy = not (has_heartbeat or is_stopped) and self.process.shared.is_busy(now)
+        overrun = None if is_stopped else self._find_overrun(now, has_heartbeat=has_heartbeat)
+        self._silence_timer.record(now, holds=self.has_started and not (has_heartbeat or is_busy))
+        self._cancelled_timer.record(now, holds=is_busy and self.process.are_tasks_cancelled())
+        self._overrun_timer.record(now, holds=overrun is not None and overrun == self._overrun)
+        self._overrun = overrun
+        if self._silence_timer.is_over:
+            self.health = Health.FROZEN
+        elif overrun is not None:
+            self.health = Health.OVERRUN
+        elif is_busy:
+            self.health = Health.BUSY
+        else:
+            self.health = Health.RESPONSIVE if has_heartbeat else Health.SILENT
+
+    def _find_overrun(self, now: float, *, has_heartbeat: bool) -> Limit | None:
+        """Return the limit of a function that certainly holds up the whole worker past its timeout."""
+        on_loop = self.process.shared.overdue_on_loop(now)
+        # A heartbeat shows that this function is not just waiting for the GIL. One is enough, because a check can fall
+        # between two of them.
+        if has_heartbeat or (on_loop is not None and on_loop == self._overrun):
+            return on_loop
+        return self.process.shared.overdue_alone(now)
+
+    def _state_to_abort(self) -> str | None:
+        """Describe the worker's state if it has lasted for too long."""
+        if self.load_timer.is_over:
+            return f"still loading after {self.load_timer.seconds:.0f} s"
+        if self._overrun_timer.is_over:
+            return "held up by a function that has overrun its timeout"
+        if self._cancelled_timer.is_over:
+            return "busy with a job that was cancelled"
+        if self.health is Health.FROZEN:
+            why = (
+                "A signal or a debugger has stopped it" if self.process.is_stopped() else GIL_ADVICE
+            )
+            return f"frozen: no heartbeat for {self._silence_timer.seconds:.0f} s. {why}"
+        return None
 
     def _abort(self, state: str, now: float) -> None:
         _log.error("process %d is %s", self.process.pid, state)
@@ -148,11 +189,11 @@ class WatchedWorker:
             name = next((it.name for it in signal.Signals if it == -code), f"signal {-code}")
             how = f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
         cause = f"process {self.process.pid} on {socket.gethostname()} {how}"
-        return self.process.shared.death(cause, self.overruns)
+        return self.process.shared.death(cause, self._overrun)
 
     def stop(self, mode: StopMode, now: float) -> None:
         """Start stopping the worker in the way that ``mode`` says."""
-        self.is_draining = True
+        self._was_told_to_stop = True
         self._escalation.begin(mode, now)
         self._send_due_signals(now)
 
@@ -177,6 +218,7 @@ class Slot:
         self.outdated: WatchedWorker | None = None
         """During a restart, the old worker, which keeps claiming tasks until its successor does."""
         self.restarts = RestartBackoff()
+        self.load_timeout_s = LOAD_TIMEOUT_S
         self._has_failed_to_start = False  # its last worker has exited before it claimed
 
     def is_idle(self) -> bool:
@@ -189,12 +231,12 @@ class Slot:
         is_free = all(
             (may_overlap and it.is_draining) or it is self.outdated for it in self.workers
         )
-        count = sum(not worker.is_set_aside for worker in self.workers)
+        count = sum(worker.phase is not Phase.SET_ASIDE for worker in self.workers)
         return is_free and count < MAX_SLOT_WORKERS and now >= self.restarts.next_at
 
     def limit_set_aside(self, now: float) -> None:
         """Stop the oldest workers that are set aside if there are too many, and tell the others if there is no room."""
-        set_aside = [worker for worker in self.workers if worker.is_set_aside]
+        set_aside = [worker for worker in self.workers if worker.phase is Phase.SET_ASIDE]
         for worker in set_aside[:-MAX_SET_ASIDE]:
             worker.stop(StopMode.RELEASE, now)
         for worker in self.workers:
@@ -213,6 +255,8 @@ class Slot:
         """Schedule the replacement of a worker that has exited, and log the exit if it was a failure."""
         has_failed = worker.has_failed(code)
         self._has_failed_to_start = has_failed and not worker.has_started
+        if worker.load_timer.is_over:
+            self.load_timeout_s *= 2
         lived_s = now - worker.started_at
         pause_s = self.restarts.record_exit(lived_s, now, has_failed=has_failed)
         if has_failed:
@@ -294,7 +338,7 @@ class Supervisor:
             slot.limit_set_aside(now)
         # A worker that has started reports a death sooner than one that still imports its code.
         for worker in sorted(self.workers, key=lambda it: not it.has_started):
-            if not (worker.is_draining or worker.is_busy or worker.overruns):
+            if not worker.is_draining and worker.health in {Health.RESPONSIVE, Health.SILENT}:
                 worker.process.shared.give_death(self._deaths)
 
     def stop(self, mode: StopMode, now: float) -> None:
@@ -327,7 +371,9 @@ class Supervisor:
             _log.error("cannot start a process, retrying in %.1f s: %s", pause_s, error)
         else:
             slot.workers.append(
-                WatchedWorker(process, self._drain_s, self._heartbeat_timeout_s, now)
+                WatchedWorker(
+                    process, self._drain_s, self._heartbeat_timeout_s, slot.load_timeout_s, now
+                )
             )
 
     def _on_exit(self, slot: Slot, worker: WatchedWorker, code: int, now: float) -> None:

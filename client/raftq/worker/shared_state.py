@@ -3,38 +3,37 @@
 A function that blocks the event loop or holds the GIL keeps its worker from enforcing any timeout, and from saying so.
 Each function with a timeout therefore has a row in memory that the supervisor shares. A coroutine also marks its row
 while it executes, and so do the tasks that it creates. That tells the function that blocks the loop from its neighbours.
+Nothing shows which function holds the GIL, so that is known only if the function is alone in its process.
 
 Each claimed task has a row too, which outlives the worker. The supervisor passes the rows of a dead worker to another
 one, which knows the retry policies. If there is none, the leases expire. With the rows and the ``Login``, the supervisor
-renews the leases of a worker whose GIL is held.
+renews the leases of a busy worker.
 """
 
 import asyncio
 import mmap
 import os
 import struct
-import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
-from msgspec import msgpack
+from msgspec import DecodeError, msgpack
 
 from raftq.model.tasks import Task
-from raftq.platforms import is_thread_running
 from raftq.transport.credentials import Credentials
 
 # Four for each task of the largest worker; further functions and claims are not watched.
 MAX_ROWS: Final = 4_096
-# The monotonic deadline or 0, its thread's id, whether that is not the event loop's, and its ``Limit``.
-_ROW: Final = struct.Struct("dq?239p")
+# The monotonic deadline or 0, whether the function runs outside the event loop's thread, and its ``Limit``.
+_ROW: Final = struct.Struct("d?247p")
 _CLAIM_ROW: Final = struct.Struct("?65pqqq")  # a ``Claim``; a free row has no id
 # Before the rows are a header of 32-bit numbers, the worker's ``Login``, and the ``Death`` of another worker.
-_EXECUTING, _DEATH_BYTES, _IS_CROWDED, _LOGIN_BYTES, _WAS_BUSY = range(5)
-_LOGIN_AT: Final = 20
+_EXECUTING, _DEATH_BYTES, _IS_CROWDED, _LOGIN_BYTES, _WAS_BUSY, _SLOTS, _STEPS = range(7)
+_LOGIN_AT: Final = 28
 _DEATH_AT: Final = 2**17
 _CLAIMS_AT: Final = _DEATH_AT + 2 * MAX_ROWS * _ROW.size
 _ROWS_AT: Final = _CLAIMS_AT + MAX_ROWS * _CLAIM_ROW.size
@@ -75,12 +74,12 @@ class Login(NamedTuple):
 
 
 class Death(NamedTuple):
-    """What a dead worker has left: its claims, and the timeouts that it was too blocked to enforce."""
+    """What a dead worker has left: its claims, and the timeout that it could not enforce."""
 
     cause: str
     claimant: str
     claims: list[Claim]
-    overruns: list[Limit]
+    overrun: Limit | None
 
 
 @dataclass(slots=True)
@@ -122,28 +121,41 @@ class SharedState:
         """Return whether the event loop is executing a function that has a deadline."""
         return bool(self._header[_EXECUTING])
 
+    def set_used_slots(self, count: int) -> None:
+        """Note how many tasks or batches occupy the worker. Call this before their functions start."""
+        self._header[_SLOTS] = count
+
+    def add_steps(self, count: int) -> None:
+        """Note that steps start, or with a negative count that they have ended. Several can share a workflow's slot."""
+        self._header[_STEPS] += count
+
+    def is_alone(self) -> bool:
+        """Return whether at most one job, batch call or step is running, with or without a timeout."""
+        return self._header[_SLOTS] <= 1 and self._header[_STEPS] <= 1
+
     def is_busy(self, now: float) -> bool:
-        """Return whether a silent worker keeps its leases, because a ``def`` within its timeout may hold the GIL."""
-        rows = _ROW.iter_unpack(self._memory[_ROWS_AT:]) if self.login.urls else ()
-        return any(in_thread and now <= deadline for deadline, _, in_thread, _ in rows)
+        """Return whether a silent worker keeps its leases, because its only function is a ``def`` within its timeout."""
+        if not (self.is_alone() and self.login.urls):
+            return False
+        rows = _ROW.iter_unpack(self._memory[_ROWS_AT:])
+        return any(in_thread and now <= deadline for deadline, in_thread, _ in rows)
 
-    def overdue(self, now: float, *, is_frozen: bool) -> set[bytes]:
-        """Return the encoded limits of the functions that are past their deadlines, and may block the whole worker.
+    def overdue_on_loop(self, now: float) -> Limit | None:
+        """Return the limit of the function that the event loop is executing, if it is past its deadline."""
+        row = self._header[_EXECUTING]
+        return self._overdue(range(row, row + 1), now) if row else None
 
-        That is the one on the event loop. Otherwise, in a frozen worker, any in a thread may be holding the GIL. But
-        in a busy worker, one that does not use the CPU may only be waiting for the GIL.
-        """
-        if row := self._header[_EXECUTING]:
-            rows = [_ROW.unpack_from(self._memory, _ROWS_AT + row * _ROW.size)]
-        else:
-            every_row = _ROW.iter_unpack(self._memory[_ROWS_AT:]) if is_frozen else ()
-            rows = [it for it in every_row if it[2]]
-        is_busy = is_frozen and self.is_busy(now)
-        return {
-            limit
-            for deadline, thread, _, limit in rows
-            if 0 < deadline < now and (not is_busy or is_thread_running(thread))
-        }
+    def overdue_alone(self, now: float) -> Limit | None:
+        """Return the limit of the worker's only function, if it is past its deadline."""
+        return self._overdue(range(1, MAX_ROWS), now) if self.is_alone() else None
+
+    def _overdue(self, rows: range, now: float) -> Limit | None:
+        memory = self._memory[_ROWS_AT:][rows.start * _ROW.size : rows.stop * _ROW.size]
+        for deadline, _, limit in _ROW.iter_unpack(memory):
+            if 0 < deadline < now:
+                with suppress(DecodeError):  # the worker is just rewriting this row
+                    return msgpack.decode(limit, type=Limit)
+        return None
 
     @property
     def login(self) -> Login:
@@ -179,10 +191,9 @@ class SharedState:
         rows = _CLAIM_ROW.iter_unpack(self._memory[_CLAIMS_AT + _CLAIM_ROW.size : _ROWS_AT])
         return [Claim(started, id_.decode(), *rest) for started, id_, *rest in rows if id_]
 
-    def death(self, cause: str, overruns: set[bytes]) -> Death:
-        """Return what this worker has left, after its end. ``overruns`` are from :meth:`overdue`."""
-        limits = [msgpack.decode(limit, type=Limit) for limit in overruns]
-        return Death(cause, self.login.claimant, self.claims(), limits)
+    def death(self, cause: str, overrun: Limit | None = None) -> Death:
+        """Return what this worker has left, after its end."""
+        return Death(cause, self.login.claimant, self.claims(), overrun)
 
     def give_death(self, deaths: list[Death]) -> None:
         """Move the first death from a list to this worker, unless it has yet to take the last one."""
@@ -217,9 +228,13 @@ class SharedState:
             return function(*args, **kwargs)
 
     def call_on_loop(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
-        """Call a function under a deadline, from the event loop's thread."""
-        with self._watching(limit) as watch:
-            return self.execute(watch, function, *args)
+        """Call a workflow's body under a deadline, from the event loop's thread. It is a neighbour of its steps."""
+        self.add_steps(1)
+        try:
+            with self._watching(limit) as watch:
+                return self.execute(watch, function, *args)
+        finally:
+            self.add_steps(-1)
 
     async def call_async(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
         """Await an ``async def`` under a deadline."""
@@ -242,13 +257,13 @@ class SharedState:
         except IndexError:
             row = 0
         watch, at = _Watch(row), _ROWS_AT + row * _ROW.size
-        deadline, thread = time.monotonic() + limit.timeout_s, threading.get_native_id()
-        _ROW.pack_into(self._memory, at, deadline, thread, in_thread, msgpack.encode(limit))
+        deadline = time.monotonic() + limit.timeout_s
+        _ROW.pack_into(self._memory, at, deadline, in_thread, msgpack.encode(limit))
         try:
             yield watch
         finally:
             watch.row = 0
-            _ROW.pack_into(self._memory, at, 0, 0, False, b"")
+            _ROW.pack_into(self._memory, at, 0, False, b"")
             self._free_rows += [row] if row else []
 
 

@@ -10,6 +10,7 @@ from collections import deque
 from raftq.model.tasks import Task
 from raftq.worker.batches import BatchCall
 from raftq.worker.execution import TaskRun, WorkerServices
+from raftq.worker.shared_state import SharedState
 
 
 class _Slot:
@@ -31,12 +32,14 @@ class Slots:
         self._slots: set[_Slot] = set()
         self._not_started: deque[_Slot] = deque()  # those beyond ``concurrency``
         self._change: asyncio.Event | None = None  # exists while somebody waits for a change
+        self._shared: SharedState | None = None
 
     def add(self, services: WorkerServices, tasks: list[Task]) -> list[TaskRun]:
         """Create a run for each claimed task, and start as many as there are free slots.
 
         Return the suspects among them, which the caller has to start or release (see ``isolation``).
         """
+        self._shared = services.shared
         claimed_s = services.clock.monotonic()
         suspects = []
         batches: dict[tuple[str, int], _Slot] = {}  # by queue and number
@@ -106,6 +109,8 @@ class Slots:
         await self._change.wait()
 
     def _begin_runs(self) -> None:
+        if self._shared is not None:
+            self._shared.set_used_slots(min(len(self._slots), self._concurrency))
         waiting = self._not_started
         while waiting and len(self._slots) - len(waiting) < self._concurrency:
             for run in list(waiting.popleft().runs):

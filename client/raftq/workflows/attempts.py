@@ -181,6 +181,8 @@ class Attempt:
         self._loop = environment.services.threads.loop
         self._work: asyncio.Task[wire.Event] | None = self._loop.create_task(self._run())
         self._work.add_done_callback(self._on_work_done)
+        if shared := environment.services.shared:
+            shared.add_steps(1)
         self._shared, self._lines = None, attempt_log.get().lines
         if command.row.undoes and self._lines and not self._lines.pinned:
             self._lines.pin()
@@ -228,6 +230,8 @@ class Attempt:
         services.notify()
 
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
+        if shared := self._environment.services.shared:
+            shared.add_steps(-1)
         # Its context refers to this attempt, so the step's values would wait for the garbage collector.
         self._work = None
         is_unstarted = work.cancelled()  # because ``_run`` catches everything

@@ -19,6 +19,7 @@ from tests.support.processes.process_end import pidfd_open
 import raftq
 
 PATIENCE_S: Final = 120.0
+WEEKLY: Final = pytest.mark.weekly  # for tests that wait out leases, and have a unit test in CI
 SHOP: Final = """
 import asyncio, ctypes, os, pathlib, signal, threading, time, raftq
 
@@ -38,15 +39,15 @@ def trouble(name: str) -> str:
         pathlib.Path(name).touch(exist_ok=False)
     except FileExistsError:
         return "done by another"
-    if name == "killed":
-        os.kill(os.getpid(), signal.SIGKILL)
+    if name in ("killed", "stopped"):
+        os.kill(os.getpid(), signal.SIGKILL if name == "killed" else signal.SIGSTOP)
     return str(sum(range(10**13)))           # in C, without ever letting go of the GIL
 
 @app.job(keep="1h", attempts=1)
 def too_big() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
-@app.job(keep="1h")
+@app.job(keep="1h", timeout="1h", attempts=1)
 def wait_for(name: str) -> str:
     pathlib.Path(f"{name} is awaited").touch()
     while not pathlib.Path(name).exists():
@@ -75,11 +76,22 @@ async def on_loop(how: str) -> None:
         await asyncio.gather(on_loop("in a subtask"))
     hang(how)
 
-@app.job(keep="1h", timeout="1h")
-def solve() -> int:
+@app.job(keep="1h")
+async def block_loop(seconds: int) -> None:
+    time.sleep(seconds)
+
+@app.job(keep="1h", timeout="5s", attempts=1)
+def brief() -> None:
+    pathlib.Path("brief has begun").touch()
+    for _ in range(20):
+        time.sleep(0.1)
+
+@app.job(keep="1h", timeout="1h", attempts=1)
+def solve(seconds: int = 8) -> int:
     with open("runs", "a") as runs:
         print("solve", file=runs)
-    ctypes.PyDLL(None).sleep(8)  # longer than the lease
+    ctypes.PyDLL(None).sleep(seconds)  # longer than the lease
+    pathlib.Path("solved").touch()
     return os.getpid()
 
 @app.workflow(keep="1h")
@@ -184,7 +196,8 @@ def test_work_replaces_process_with_stuck_job_after_its_other_jobs(shop: Shop) -
      ("in_step", "call"), ("in_step", "gil"), ("in_body", "call")],
 )  # fmt: skip
 def test_work_counts_one_failure_for_any_overrun(shop: Shop, function: str, how: str) -> None:
-    with shop.work("--processes", "1", "--concurrency", "3", "--lease", "6s"):
+    concurrency = "1" if how == "gil" else "3"  # the holder of the GIL is known only if it is alone
+    with shop.work("--processes", "1", "--concurrency", concurrency, "--lease", "6s"):
         old_pid = shop.enqueue("pid").result(timeout=PATIENCE_S)
         with pytest.raises(raftq.JobFailed, match=r"timed out after 0\.5 s"):
             shop.enqueue(function, how).result(timeout=PATIENCE_S)
@@ -202,15 +215,60 @@ def test_work_reports_death_without_waiting_for_lease(shop: Shop) -> None:
 
 
 def test_work_keeps_leases_while_step_holds_gil_within_timeout(shop: Shop) -> None:
-    with shop.work("--processes", "1", "--concurrency", "2", "--lease", "6s"):
+    with shop.work("--processes", "1", "--lease", "6s"):
         pid = shop.enqueue("pid").result(timeout=PATIENCE_S)
-        neighbour = shop.enqueue("wait_for", "go")
-        until((shop.folder / "go is awaited").exists)
-        assert shop.enqueue("solve_in_step").result(timeout=PATIENCE_S) == pid
-        (shop.folder / "go").touch()
-        assert neighbour.result(timeout=PATIENCE_S) == "go"
+        jobs = [shop.enqueue("solve_in_step"), shop.enqueue("pid")]
+        assert [job.result(timeout=PATIENCE_S) for job in jobs] == [pid, pid]
     assert (shop.folder / "runs").read_text() == "solve\n"
     assert "holds the GIL of process" in shop.log()
+
+
+@pytest.mark.parametrize(
+    ("call", "logged", "state"),
+    [
+        pytest.param(("pid",), "still running: ", "finished", id="retiring"),
+        pytest.param(("trouble", "killed"), "has died", "finished", id="dead"),
+        pytest.param(("on_loop", "call"), "has died", "failed", id="overrun"),
+        pytest.param(("trouble", "gil"), "has died", "finished", id="frozen"),
+        pytest.param(("in_thread", "gil"), "has died", "failed", id="frozen-late", marks=WEEKLY),
+        pytest.param(("trouble", "stopped"), "has died", "finished", id="stopped", marks=WEEKLY),
+        pytest.param(("block_loop", 8), "a thread renews", "finished", id="blocked", marks=WEEKLY),
+    ],
+)
+def test_work_spares_healthy_neighbour(
+    shop: Shop, call: tuple[object, ...], logged: str, state: str
+) -> None:
+    """The states busy, stuck and isolating have tests of their own."""
+    limit = ("--max-jobs", "2") if call == ("pid",) else ()
+    with shop.work("--processes", "1", "--concurrency", "3", "--lease", "5s", *limit):
+        neighbour = shop.enqueue("wait_for", "go")
+        until((shop.folder / "go is awaited").exists)
+        culprit = shop.enqueue(*call)
+        until(lambda: logged in shop.log())
+        (shop.folder / "go").touch()
+        assert neighbour.result(timeout=PATIENCE_S) == "go"
+        until(lambda: culprit.status().state == state)
+    assert (neighbour.status().attempt, culprit.status().attempt) == (0, state == "failed")
+
+
+@WEEKLY
+def test_work_finishes_job_that_holds_gil_and_its_neighbour_with_short_timeout(shop: Shop) -> None:
+    with shop.work("--processes", "1", "--concurrency", "3", "--lease", "5s"):
+        neighbour = shop.enqueue("brief")
+        until((shop.folder / "brief has begun").exists)
+        assert shop.enqueue("solve", 10).result(timeout=PATIENCE_S)
+        assert neighbour.result(timeout=PATIENCE_S) is None
+
+
+@WEEKLY
+def test_work_aborts_cancelled_job_that_holds_gil(shop: Shop) -> None:
+    with shop.work("--processes", "1", "--lease", "8s"):
+        job = shop.enqueue("solve", 18)
+        until((shop.folder / "runs").exists)
+        assert job.cancel()
+        assert shop.enqueue("pid").result(timeout=PATIENCE_S)
+        until(lambda: job.status().state == "cancelled")
+    assert not (shop.folder / "solved").exists()
 
 
 def test_work_claims_other_jobs_while_suspect_runs_alone(shop: Shop) -> None:

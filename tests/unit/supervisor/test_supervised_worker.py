@@ -11,18 +11,17 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from msgspec import msgpack
 from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
 from tests.support.processes.process_end import pidfd_open
 
-from raftq import App, InvalidRequest, Worker
+from raftq import App, InvalidRequest, Unavailable, Worker
 from raftq.supervisor import orphan_guard
-from raftq.supervisor.busy_leases import renew_overdue
+from raftq.supervisor.busy_leases import BusyLeases
 from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
-from raftq.supervisor.supervisor import DRAINING, IDLE, SET_ASIDE, LOADING, CLAIMING
+from raftq.supervisor.states import CLAIMING, DRAINING, IDLE, LOADING, SET_ASIDE, WAITING
 from raftq.worker.execution import STUCK_S
 from raftq.worker.shared_state import Limit, Login, SharedState
 from raftq.worker.worker import control_of
@@ -57,7 +56,7 @@ async def test_heartbeat_stops_when_handler_blocks_loop_past_timeout(client, clo
         await until(lambda: worker.stats.done or worker.stats.retried)
         supervised.check(worker)
         beats.append(os.read(read_end, 10))
-    assert beats == [b"w", b"w"]
+    assert beats == [CLAIMING, CLAIMING]
 
 
 @pytest.mark.asyncio
@@ -241,7 +240,7 @@ async def test_shared_state_names_coroutine_that_executes_and_not_its_neighbour(
     @app.job(timeout=5)
     async def blocker() -> None:
         await until(lambda: held.started)
-        seen.extend(shared.overdue(math.inf, is_frozen=True))
+        seen.append(shared.overdue_on_loop(math.inf))
 
     await neighbour.aenqueue()
     job = await blocker.aenqueue()
@@ -249,8 +248,8 @@ async def test_shared_state_names_coroutine_that_executes_and_not_its_neighbour(
     SupervisedWorker(pipe[1], shared).watch(worker)
     async with serving(worker):
         await until(lambda: worker.stats.done)
-        assert not shared.overdue(math.inf, is_frozen=True)
-    assert seen == [msgpack.encode(Limit(job.id, 1, 5.0))]
+        assert not shared.overdue_on_loop(math.inf)
+    assert seen == [Limit(job.id, 1, 5.0)]
 
 
 @pytest.mark.asyncio
@@ -263,7 +262,7 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
     dead, shared, held, seen = SharedState(), SharedState(), Held(), []
     dead.login = Login(other.claimant)
     dead.add_claim(task)
-    worker, deaths = Worker(client, "q", handler=held), [dead.death("it has died", set())]
+    worker, deaths = Worker(client, "q", handler=held), [dead.death("it has died")]
 
     async def on_start(_client) -> None:
         seen.append("it has died" in caplog.text)
@@ -284,7 +283,7 @@ async def test_worker_reports_death_before_it_starts_or_while_it_runs(
 async def test_renew_overdue_renews_only_half_used_leases_of_busy_worker(client, other, clock):
     shared = SharedState()
     shared.login = Login(client.claimant, 30)
-    assert await renew_overdue(client, shared) == 0
+    assert await BusyLeases(shared).renew_overdue(client) == 0
     for id_, lease in (("due", 30), ("fresh", 60), ("lost", 1), ("sibling", 30)):
         await client.put("q", id=id_)
         (task,) = await client.claim("q", lease=lease)
@@ -292,9 +291,83 @@ async def test_renew_overdue_renews_only_half_used_leases_of_busy_worker(client,
             shared.add_claim(task)
     clock.jump(16_000)
     await other.claim("q", lease=5)
-    assert await renew_overdue(client, shared) == 1
+    assert await BusyLeases(shared).renew_overdue(client) == 1
     left_ms = {task.id: task.at - clock.time_ms() for task in await client.tasks("q")}
     assert left_ms == {"due": 30_000, "fresh": 44_000, "lost": 5_000, "sibling": 14_000}
+
+
+@pytest.mark.asyncio
+async def test_busy_leases_are_cancelled_only_if_all_current_tasks_are(app, client):
+    shared, solve = SharedState(), app.job(name="solve")(lambda: None)
+    shared.login, leases = Login(client.claimant, 30), BusyLeases(shared)
+    jobs = [await solve.aenqueue() for _ in range(2)]
+    rows = [shared.add_claim(task) for task in await client.claim(solve.queue, limit=2)]
+    for job in jobs:
+        assert not leases.are_cancelled()
+        await job.acancel()
+        await leases.renew_overdue(client)
+    assert leases.are_cancelled()
+    for row in rows:
+        shared.remove_claim(row)
+    await solve.aenqueue()
+    shared.add_claim(*await client.claim(solve.queue))
+    assert not leases.are_cancelled()
+
+
+@pytest.mark.parametrize("neighbour", ["job", "step"])
+@pytest.mark.asyncio
+async def test_is_alone_is_false_until_neighbour_without_timeout_has_ended(app, client, neighbour):
+    shared, first, second = SharedState(), Held(), Held()
+
+    @app.job
+    async def other() -> None:
+        await second(None)
+
+    @app.workflow
+    async def order(flow) -> None:
+        steps = [first, second] if neighbour == "step" else [first]
+        await asyncio.gather(*(flow.step(step, None) for step in steps))
+
+    await order.aenqueue()
+    if neighbour == "job":
+        await other.aenqueue()
+    control_of(worker := app.worker(client=client, concurrency=2)).shared = shared
+    async with serving(worker):
+        await until(lambda: first.started and second.started)
+        assert not shared.is_alone()
+        second.go_on.set()
+        await until(shared.is_alone)
+        first.go_on.set()
+
+
+@pytest.mark.asyncio
+async def test_is_alone_counts_batch_as_one_call(app, client):
+    shared, seen = SharedState(), []
+
+    @app.batch_job(size=3)
+    async def embed(texts: list[str]) -> None:
+        seen.append((len(texts), shared.is_alone()))
+
+    for text in "abc":
+        await embed.aenqueue(text)
+    control_of(worker := app.worker(client=client, concurrency=2)).shared = shared
+    async with serving(worker):
+        await until(lambda: seen)
+    assert seen == [(3, True)]
+
+
+@pytest.mark.asyncio
+async def test_heartbeat_tells_outage_from_slow_load(client, pipe):
+    async def store_schedules(_client) -> None:
+        raise Unavailable("no leader")
+
+    worker, supervised = Worker(client, "q", handler=Held()), SupervisedWorker(pipe[1])
+    control_of(worker).on_start = store_schedules
+    supervised.watch(worker)
+    async with serving(worker):
+        await until(lambda: worker.stats.failed_claims)
+        supervised.check(worker)
+    assert os.read(pipe[0], 10) == WAITING
 
 
 @pytest.mark.asyncio
@@ -440,6 +513,16 @@ async def test_poll_kills_leftover_processes_of_dead_worker(tmp_path, monkeypatc
     asyncio.get_running_loop().remove_reader(orphan)
     os.close(orphan)
     assert process.poll() == -9
+
+
+def test_worker_process_is_stopped_after_sigstop():
+    process = WorkerProcess(["/bin/sleep", "600"])
+    seen = [process.is_stopped()]
+    for number, event in ((signal.SIGSTOP, os.WSTOPPED), (signal.SIGKILL, os.WEXITED)):
+        process.signal(number)
+        os.waitid(os.P_PID, process.pid, event | os.WNOWAIT)
+        seen.append(process.is_stopped())
+    assert (seen, process.poll()) == ([False, True, False], -signal.SIGKILL)
 
 
 def test_worker_process_gets_session_and_signals_without_posix_spawn(

@@ -2,31 +2,22 @@
 
 import signal
 import socket
-import sys
-import threading
 import time
 from signal import Signals
 from types import SimpleNamespace
 
 import pytest
 
-from raftq.supervisor.policy import ABORT_S, RELEASE_S, LOAD_TIMEOUT_S, StopMode
+from raftq.supervisor.policy import ABORT_S, RELEASE_S, StopMode
 from raftq.supervisor.signals import SignalledSupervisor, actions
-from raftq.supervisor.supervisor import (
-    DRAINING,
-    IDLE,
-    MAX_SET_ASIDE,
-    SET_ASIDE,
-    STARTUP_WINDOW_S,
-    Supervisor,
-)
+from raftq.supervisor.states import CLAIMING, DRAINING, IDLE, LOADING, SET_ASIDE, WAITING
+from raftq.supervisor.supervisor import MAX_SET_ASIDE, STARTUP_WINDOW_S, Supervisor
 from raftq.transport.credentials import Credentials
 from raftq.worker.shared_state import Limit, Login, SharedState
 from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
 HEARTBEAT_TIMEOUT_S = 30.0
-LOADING, CLAIMING = b"s", b"w"
 TASK = SimpleNamespace(id="t", created=1, claims=1, expired_leases=0)
 
 
@@ -40,6 +31,7 @@ class Scripted:
         self.code: int | None = None
         self.signals: list[Signals] = []
         self.renewals = 0
+        self.stopped = self.cancelled = False
 
     def read_heartbeats(self) -> bytes:
         return self.beat
@@ -49,6 +41,12 @@ class Scripted:
 
     def renew_leases(self) -> None:
         self.renewals += 1
+
+    def are_tasks_cancelled(self) -> bool:
+        return self.cancelled
+
+    def is_stopped(self) -> bool:
+        return self.stopped
 
     def signal(self, number: int) -> None:
         self.signals.append(Signals(number))
@@ -153,15 +151,28 @@ def test_supervisor_does_not_count_own_suspension_toward_heartbeat_timeout() -> 
     assert machine.started[0].signals == []
 
 
-@pytest.mark.parametrize("first_beat", [b"", LOADING])
-@pytest.mark.slow
-def test_supervisor_allows_long_silence_while_worker_loads(first_beat: bytes) -> None:
-    machine = Machine(count=1, beat=first_beat)
-    machine.started[0].beat = b""
-    machine.pass_s(LOAD_TIMEOUT_S - 1)
+@pytest.mark.parametrize("beat", [b"", LOADING])
+def test_supervisor_replaces_worker_that_loads_too_long_and_doubles_limit(
+    monkeypatch, beat
+) -> None:
+    monkeypatch.setattr("raftq.supervisor.supervisor.LOAD_TIMEOUT_S", 40)
+    machine = Machine(beat=beat)
+    machine.started[0].beat = CLAIMING
+    for limit_s in (40, 80):
+        machine.pass_s(limit_s)
+        loading = machine.started[-1]
+        assert loading.signals == []
+        machine.pass_s(3)
+        assert loading.signals[0] == Signals.SIGABRT
+        loading.code = -signal.SIGABRT
     assert machine.started[0].signals == []
-    machine.pass_s(2)
-    assert machine.started[0].signals == [Signals.SIGABRT]
+
+
+def test_supervisor_does_not_count_waiting_as_loading(monkeypatch) -> None:
+    monkeypatch.setattr("raftq.supervisor.supervisor.LOAD_TIMEOUT_S", 5)
+    machine = Machine(count=1, beat=WAITING)
+    machine.pass_s(10)
+    assert machine.started[0].signals == []
 
 
 def test_supervisor_starts_first_worker_alone_and_exits_if_it_fails() -> None:
@@ -409,68 +420,59 @@ def test_supervisor_keeps_one_worker_claiming_however_many_are_set_aside() -> No
 
 
 @pytest.mark.parametrize(
-    ("loop_timeout_s", "beat", "blamed"),
-    [(2, CLAIMING, ["loop"]), (2, b"", ["loop"]), (None, b"", ["thread"]), (None, CLAIMING, []), (60, CLAIMING, [])],
-)  # fmt: skip
-def test_supervisor_blames_only_function_that_blocks_worker_past_its_timeout(
-    monkeypatch, loop_timeout_s, beat, blamed
+    ("where", "timeout_s", "facts", "renewals", "aborted_after_s", "is_blamed"),
+    [
+        # Responsive, or with a blocked loop.
+        ("in_thread", 2, "beats", 0, None, False),
+        ("on_loop", 99, "beats neighbour", 0, None, False),
+        # Busy.
+        ("in_thread", 40, "", 40, 47, True),
+        ("in_thread", 40, "cancelled", 5, 6, False),
+        # An overrun.
+        ("on_loop", 2, "", 0, 9, True),
+        ("on_loop", 2, "beats neighbour", 0, 9, True),
+        ("on_loop", 2, "beats unevenly neighbour", 0, 9, True),
+        ("in_thread", 2, "plain", 0, 9, True),
+        # Frozen.
+        ("on_loop", 40, "", 0, 31, False),
+        ("on_loop", 2, "neighbour", 0, 31, False),
+        ("on_loop", 2, "step", 0, 31, False),
+        ("in_thread", 40, "plain", 0, 31, False),
+        ("in_thread", 40, "neighbour", 0, 31, False),
+        ("in_thread", 2, "neighbour", 0, 31, False),
+        ("in_thread", 40, "stopped", 0, 31, False),
+        ("in_thread", 2, "stopped", 0, 31, False),
+    ],
+)
+def test_supervisor_renews_for_and_blames_only_certain_culprit(
+    monkeypatch, where, timeout_s, facts, renewals, aborted_after_s, is_blamed
 ) -> None:
-    machine = Machine()
+    machine, limit = Machine(), Limit(TASK.id, 1, timeout_s)
     monkeypatch.setattr(time, "monotonic", lambda: machine.now)
-    blocked, other = machine.started
-    blocked.beat = beat
-    blocked.shared.add_claim(TASK)
+    process, other = machine.started
+    process.stopped, process.cancelled = "stopped" in facts, "cancelled" in facts
+    process.shared.login = Login("me", 30, () if "plain" in facts else ("raftq://node",))
+    process.shared.add_claim(TASK)
+    process.shared.set_used_slots(2 if "neighbour" in facts else 1)
+    process.shared.add_steps(1 if "step" in facts else 0)
 
-    def block() -> None:
-        if loop_timeout_s is None:
-            machine.pass_s(15)
-        else:
-            blocked.shared.call_on_loop(Limit("loop", 1, loop_timeout_s), machine.pass_s, 15)
-
-    blocked.shared.call_in_thread(Limit("thread", 1, 1), block)
-    assert bool(blocked.signals) == bool(blamed)
-    assert other.shared.take_death() is None  # or two runs would overlap
-    blocked.code = -signal.SIGKILL
-    machine.pass_s(1)
-    assert [limit.task_id for limit in other.shared.take_death().overruns] == blamed
-
-
-@pytest.mark.parametrize(
-    ("urls", "method", "renewals", "aborted_after_s"),
-    [(("raftq://node",), "call_in_thread", 100, 107), ((), "call_in_thread", 0, 31), (("raftq://node",), "call_on_loop", 0, 31)],
-)  # fmt: skip
-def test_supervisor_keeps_leases_of_silent_worker_only_while_def_is_within_timeout(
-    monkeypatch, caplog, urls, method, renewals, aborted_after_s
-) -> None:
-    machine = Machine()
-    monkeypatch.setattr(time, "monotonic", lambda: machine.now)
-    busy, began = machine.started[0], machine.now
-    busy.beat, busy.shared.login = b"", Login("me", 30, urls)
-
-    def hold_gil() -> None:
-        while not busy.signals:
+    def run_until_aborted() -> int | None:
+        for second in range(1, 50):
+            is_missed = "unevenly" in facts and second % 2 == 0
+            process.beat = CLAIMING if "beats" in facts and not is_missed else b""
             machine.pass_s(1)
+            if process.signals:
+                return second
+        return None
 
-    getattr(busy.shared, method)(Limit("t", 1, 100), hold_gil)
-    assert (busy.renewals, machine.now - began) == (renewals, aborted_after_s)
-    assert busy.shared.was_busy == bool(renewals)
-    assert ("holds the GIL for so long, raise --lease" in caplog.text) == (not renewals)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows the state of a thread")
-@pytest.mark.parametrize("uses_cpu", [False, True])
-def test_supervisor_blames_overdue_neighbour_of_busy_function_only_if_it_uses_cpu(
-    monkeypatch, uses_cpu
-) -> None:
-    machine = Machine()
-    monkeypatch.setattr(time, "monotonic", lambda: machine.now)
-    busy = machine.started[0]
-    busy.beat, busy.shared.login = b"", Login("me", 30, ("raftq://node",))
-    if not uses_cpu:  # this thread does, because it runs the supervisor
-        monkeypatch.setattr(threading, "get_native_id", lambda: 0)
-    call = busy.shared.call_in_thread
-    call(Limit("long", 1, 100), call, Limit("short", 1, 1), machine.pass_s, 60)
-    assert bool(busy.signals) == uses_cpu
+    assert getattr(process.shared, f"call_{where}")(limit, run_until_aborted) == aborted_after_s
+    assert (process.renewals, process.shared.was_busy) == (renewals, bool(renewals))
+    assert other.shared.take_death() is None  # or two runs would overlap
+    process.code = -signal.SIGKILL
+    machine.pass_s(1)
+    death = other.shared.take_death()
+    assert (death.overrun, other.signals) == (limit if is_blamed else None, [])
+    assert ("--concurrency 1" in death.cause) == (aborted_after_s == 31 and not process.stopped)
 
 
 @pytest.mark.parametrize(

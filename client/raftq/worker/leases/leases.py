@@ -80,7 +80,7 @@ _LOSS_REASONS: Final = {
 
 GIL_ADVICE: Final = (
     "If a function holds the GIL for so long, raise --lease,"
-    " or make it a def job or step with a timeout and use --processes"
+    " or make it a def job or step with a timeout and use --processes with --concurrency 1"
 )
 
 MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
