@@ -152,7 +152,7 @@ class Deliveries:
     async def _commit(self, lease: Lease, change: Callable[[Task], Change] | None) -> None:
         """Stop renewing a task, then apply ``change`` to its latest version. Without ``change``, delete the task."""
         outcome = asyncio.Queue[Exception | None]()
-        await self._leases.freeze(lease)
+        await self._leases.pin(lease)
         while True:
             task = lease.task
             parts = (
@@ -161,7 +161,7 @@ class Deliveries:
             self._commits.submit(parts, outcome.put_nowait)
             if not isinstance(error := await outcome.get(), DependencyError):
                 break
-            await self._leases.freeze(lease)
+            await self._leases.pin(lease)
             if lease.task.version == task.version:  # otherwise the thread has renewed the task
                 break
         self._leases.drop(lease)

@@ -76,13 +76,13 @@ async def test_commit_waits_for_fallback_renewal_and_uses_its_version():
         await clock.advance(LEASE_MS)
         taken = leases.begin_fallback(5 / 8)
         assert taken == [lease]
-        freezing = asyncio.create_task(leases.freeze(lease))
+        pinning = asyncio.create_task(leases.pin(lease))
         await clock.advance(1)
-        assert not freezing.done()
+        assert not pinning.done()
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
         leases.end_fallback(taken, newer)
         leases.resume_after_fallback()
-        await until(freezing.done)
+        await until(pinning.done)
         assert lease.task == newer[0]
         assert leases.begin_fallback(0) == []
 

@@ -1,4 +1,4 @@
-"""Leases: batched renewal, lease loss, and the freeze before a commit."""
+"""Leases: batched renewal, lease loss, and pinning before a commit."""
 
 import asyncio
 

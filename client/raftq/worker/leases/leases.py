@@ -6,7 +6,7 @@ use a task at a time:
     a renewal   once half of any lease has passed, for all leases of which a third has passed
     a write     of a value or job header that the running handler has set, or of ``expired_leases``
     a fallback  a renewal by another thread, while the event loop is blocked (:mod:`raftq.worker.leases.blocked_loop`)
-    the commit  which first freezes the lease: it waits for the other three, and keeps them from starting
+    the commit  which first pins the lease: it waits for the other three, and keeps them from starting
 
 The one exception is that a fallback cannot wait for a request of the blocked event loop. Then both may get a new
 version, and the higher one counts.
@@ -104,9 +104,9 @@ class Lease:
         "held_since",
         "is_cancelled",
         "is_commit_repeatable",
-        "is_frozen",
         "is_in_fallback",
         "is_in_request",
+        "is_pinned",
         "on_cancelled",
         "on_end",
         "task",
@@ -128,7 +128,7 @@ class Lease:
         self.expires_at = now + self.granted_s
 
         # Who uses the task. If nobody does, the lease is idle.
-        self.is_frozen = False  # a commit waits or is in progress
+        self.is_pinned = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_fallback = False  # the fallback thread is renewing the lease
         self.is_commit_repeatable = False
@@ -163,7 +163,7 @@ class Lease:
 
     def is_idle(self) -> bool:
         """Return whether a renewal or a write may start now."""
-        return not (self.is_frozen or self.is_in_request or self.is_in_fallback or self.end_reason)
+        return not (self.is_pinned or self.is_in_request or self.is_in_fallback or self.end_reason)
 
     def due_at(self, fraction: float) -> float:
         """Return the time at which ``fraction`` of the lease has passed."""
@@ -208,13 +208,13 @@ class LeaseRenewer:
         self._stats = stats
         self._leases: dict[str, Lease] = {}  # by task id
         self._watched: set[str] = set()  # task ids
-        self._request_done = asyncio.Event()  # wakes ``freeze`` after a renewal, write or fallback
+        self._request_done = asyncio.Event()  # wakes ``pin`` after a renewal, write or fallback
         self._last_upload: asyncio.Future[None] | None = None  # the end of the last one in line
 
         # The fallback thread.
         self._fallback_began_s = 0.0
         self._lock = os_threads.new_lock()
-        """Keeps ``begin_fallback`` from taking a lease that is being frozen, and two ``_extend`` from overlapping."""
+        """Keeps ``begin_fallback`` from taking a lease that is being pinned, and two ``_extend`` from overlapping."""
 
         # The two loops sleep on these alarms.
         self._renewal_alarm = Alarm(clock)
@@ -232,7 +232,7 @@ class LeaseRenewer:
         """Start renewing the lease of a task that was claimed at that monotonic time, or just now."""
         now = self._clock.monotonic() if claimed_s is None else claimed_s
         # The node cannot always refuse the earlier handler: after a restore, both claims may have the same version.
-        if (earlier := self._leases.get(task.id)) is not None and not earlier.is_frozen:
+        if (earlier := self._leases.get(task.id)) is not None and not earlier.is_pinned:
             self._mark_lost(earlier, "reclaimed")
         lease = Lease(task, now, self._wake_for_value)
         self._leases[task.id] = lease
@@ -245,16 +245,16 @@ class LeaseRenewer:
         if self._leases.get(lease.task.id) is lease:
             del self._leases[lease.task.id]
 
-    def try_freeze(self, lease: Lease) -> bool:
-        """Freeze a lease without waiting. Return False if a renewal is in progress: then await ``freeze``."""
+    def try_pin(self, lease: Lease) -> bool:
+        """Pin a lease without waiting. Return False if a renewal is in progress: then await ``pin``."""
         with self._lock:
-            lease.is_frozen = True
+            lease.is_pinned = True
             return not (lease.is_in_request or lease.is_in_fallback)
 
-    async def freeze(self, lease: Lease) -> None:
+    async def pin(self, lease: Lease) -> None:
         """Pause the renewals of a task, and wait for a renewal in progress, so that its version stays the same."""
         with self._lock:
-            lease.is_frozen = True
+            lease.is_pinned = True
         while lease.is_in_request or lease.is_in_fallback:
             self._request_done.clear()
             await self._request_done.wait()
@@ -265,17 +265,17 @@ class LeaseRenewer:
             self._request_done.clear()
             await self._request_done.wait()
 
-    def unfreeze(self, lease: Lease) -> None:
-        """Resume the renewals of a frozen lease."""
-        lease.is_frozen = False
+    def unpin(self, lease: Lease) -> None:
+        """Resume the renewals of a pinned lease."""
+        lease.is_pinned = False
         self._wake_for_idle([lease])
 
     async def write_expired_leases(self, lease: Lease, count: int) -> None:
-        """Set a task's ``expired_leases``, unless it is lost or cancelled first. The lease must not be frozen."""
+        """Set a task's ``expired_leases``, unless it is lost or cancelled first. The lease must not be pinned."""
         while lease.task.expired_leases != count and not (lease.end_reason or lease.is_cancelled):
-            await self.freeze(lease)
+            await self.pin(lease)
             self._begin_request([lease])
-            self.unfreeze(lease)
+            self.unpin(lease)
             # In the background, so that the new version is recorded even if the caller is cancelled.
             writing = self._spawn(self._write_expired_leases(lease, count))
             writing.add_done_callback(partial(self._end_request, [lease]))
@@ -308,9 +308,9 @@ class LeaseRenewer:
         """
         lease = self._leases.get(task.id)
         while lease is not None and not lease.end_reason:
-            await self.freeze(lease)
+            await self.pin(lease)
             self._begin_request([lease])
-            self.unfreeze(lease)
+            self.unpin(lease)
             lease.channel.change_contents(job_header=job_header)
             write = _write_of(lease)
             try:
@@ -333,7 +333,7 @@ class LeaseRenewer:
     ) -> None:
         """Wait for the earlier large requests, extend leases to cover one of this size, and then ``send`` it.
 
-        The caller must have frozen the leases or begun a request. Their versions change, and they may be lost.
+        The caller must have pinned the leases or begun a request. Their versions change, and they may be lost.
         """
         previous, own = self._last_upload, self._loop.create_future()
         self._last_upload = own
@@ -378,7 +378,7 @@ class LeaseRenewer:
         return [
             lease
             for lease in list(self._leases.values())
-            if (lease.is_commit_repeatable or not lease.is_frozen)
+            if (lease.is_commit_repeatable or not lease.is_pinned)
             and lease.end_reason is None
             and lease.due_at(fraction) <= now
         ]
@@ -609,7 +609,7 @@ class LeaseRenewer:
         """Retry a request until it succeeds. Return the response and the earliest time it may have been applied.
 
         Only a missing permission ends the retries: it raises PermissionDenied. An unknown token does not, because a
-        rotated token will soon be in its file. Meanwhile the handlers keep running, and ``freeze`` waits. If another
+        rotated token will soon be in its file. Meanwhile the handlers keep running, and ``pin`` waits. If another
         worker has claimed a task by then, the response says so.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
@@ -638,7 +638,7 @@ class LeaseRenewer:
             text = "task %s of %s was %s: its handler has to stop%s"
             _log.warning(text, task.id, task.queue, cause, advice)
             lease.end("lost")
-        elif lease.is_frozen:  # after a shutdown; otherwise its commit would be retried forever
+        elif lease.is_pinned:  # after a shutdown; otherwise its commit would be retried forever
             lease.end_reason = "lost"
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
