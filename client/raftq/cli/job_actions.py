@@ -2,11 +2,11 @@
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftq.cli.progress import Progress
 from raftq.cli.reports import report_count
-from raftq.client.async_client import send_action, send_bulk
+from raftq.client.async_client import filter_fields, send_action, send_bulk
 from raftq.client.sync_client import bridge_of
 from raftq.errors import check_known
 from raftq.wire.jobs import (
@@ -25,6 +25,11 @@ if TYPE_CHECKING:
     from raftq.cli.invocation import Invocation
 
 MAX_DETAILS: Final = 10  # tasks about which a command explains something
+
+
+def fields_of(client: "Client", filters: dict[str, Any]) -> dict[str, Any]:
+    """Return a command's filters as fields of a request, so that its preview and its action have the same ``since``."""
+    return bridge_of(client).call(partial(filter_fields, filters=filters))
 
 
 class Tally:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from raftq.cli.option_types import PAST_MOMENT
 from raftq.cli.progress import Progress
 from raftq.wire.names import SCHEDULES_SUFFIX
 
@@ -24,6 +25,8 @@ _FILTERS: Final = {
     "err": "Only those whose last error contains this text.",
     "error": "Only those with this error, as raftq failures shows it.",
     "origin": "Only those that were dead-lettered from this queue.",
+    "key_prefix": "Only those whose key begins with this.",
+    "since": "Only those that ended or were dead-lettered, or else were enqueued, since: 2d, or a time.",
 }
 
 
@@ -32,7 +35,12 @@ def filter_options(states: Sequence[str] = (), *names: str) -> Callable[[Command
 
     def add_options(function: Command) -> Command:
         for name in reversed(names or _FILTERS):
-            function = click.option(f"--{name}", callback=not_empty, help=_FILTERS[name])(function)
+            function = click.option(
+                f"--{name.replace('_', '-')}",
+                type=PAST_MOMENT if name == "since" else str,
+                callback=not_empty,
+                help=_FILTERS[name],
+            )(function)
         state = click.option("--state", type=click.Choice(states), help="Only those in this state.")
         return state(function) if states else function
 

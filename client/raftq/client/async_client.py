@@ -6,7 +6,7 @@ reset the error and ``attempt``, and move each task to the queue ``to`` or, if t
 
 import math
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, Self, TypeVar, Unpack
+from typing import Any, Final, Literal, Self, TypedDict, TypeVar, Unpack
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -58,7 +58,7 @@ from raftq.wire import documents, membership, verification
 from raftq.wire import history as history_wire
 from raftq.wire import jobs as job_api
 from raftq.wire import schedule_documents as schedule_api
-from raftq.wire.command_line import command_line, quoted
+from raftq.wire.command_line import command_line, options_of
 from raftq.wire.diagnosis import (
     Failure,
     FailureReply,
@@ -82,7 +82,7 @@ from raftq.wire.docs import (
     NamespacesRequest,
     SetClaim,
 )
-from raftq.wire.documents import DocDepend, DocLease, Filters, TasksRequest, TaskState
+from raftq.wire.documents import DocDepend, DocLease, TasksRequest, TaskState
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.events import (
     DurationsReply,
@@ -166,6 +166,17 @@ class DocList(IndexedReply, kw_only=True):
     """The response of ``docs``."""
 
     docs: list[Doc]
+
+
+class Filters(TypedDict, total=False):
+    """The fields of ``wire.TaskFilter`` as keyword arguments. :meth:`AsyncClient.jobs` explains them."""
+
+    group: str
+    err: str
+    error: str
+    origin: str
+    key_prefix: str
+    since: Moment | None
 
 
 class AsyncClient:
@@ -1266,7 +1277,10 @@ class AsyncClient:
         as their id; it is case-insensitive for ASCII letters. A page can be empty without being the last one.
 
         The ``filters`` are ``group``; ``err``, a part of the last error; ``error``, the exact error as :meth:`failures`
-        returns it; and ``origin``, the queue from which a task was dead-lettered.
+        returns it; ``origin``, the queue from which a task was dead-lettered; ``key_prefix``, the beginning of its key; and
+        ``since``, a datetime or how long ago, such as ``"2d"``. That applies to the time at which a job ended or was
+        dead-lettered, and for any other job to the time at which it was enqueued. An empty filter is refused, except for
+        the ``key_prefix`` of this listing, and so is a ``group`` or ``key_prefix`` of None.
         """
         request = job_api.JobsRequest(
             path=path,
@@ -1277,7 +1291,7 @@ class AsyncClient:
             limit=limit,
             omit_values=omit_values,
             max_value_bytes=max_value_bytes,
-            **_fields(filters),
+            **await filter_fields(self, filters),
         )
         return await self._calls.reply("jobs", request, TaskPage)
 
@@ -1309,7 +1323,12 @@ class AsyncClient:
         task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
         """
         request = job_api.CancelRequest(
-            ids=_selector_list(id), queue=queue, key=key, path=path, state=state, **_fields(filters)
+            ids=_selector_list(id),
+            queue=queue,
+            key=key,
+            path=path,
+            state=state,
+            **await filter_fields(self, filters),
         )
         return [] if request.ids == [] else (await self._all_pages(request)).results
 
@@ -1342,7 +1361,7 @@ class AsyncClient:
         if bool(ids) == bool(path or queue):
             raise InvalidRequest("name a path or a dead-letter queue, or the ids of tasks")
         request = job_api.RequeueRequest(
-            ids=ids, path=path, queue=queue, to=to or UNSET, **_fields(filters)
+            ids=ids, path=path, queue=queue, to=to or UNSET, **await filter_fields(self, filters)
         )
         request.max_results = job_api.MAX_IDS if ids else 1
         total = await self._all_pages(request)
@@ -1389,7 +1408,11 @@ class AsyncClient:
         tasks are deleted in batches. The count lacks up to 10,000 for each response that was lost, as in a failover.
         """
         request = job_api.DeleteTasksRequest(
-            queue=queue, path=path, force=force, before=await self.time(), **_fields(filters)
+            queue=queue,
+            path=path,
+            force=force,
+            before=await self.time(),
+            **await filter_fields(self, filters),
         )
         count = 0
         while True:
@@ -1431,6 +1454,13 @@ class AsyncClient:
 def calls_of(client: AsyncClient) -> Calls:
     """Return what sends the documents of a client, for requests that its methods cannot express."""
     return client._calls  # noqa: SLF001 - the accessor
+
+
+async def filter_fields(client: AsyncClient, filters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return :class:`Filters` as fields of a request. A relative ``since`` counts back from the cluster's time."""
+    if filters.get("key_prefix", "") is None:
+        raise InvalidRequest("key_prefix is None: leave it out to select all keys")
+    return _fields(filters) | {"since": await moment_ms(filters.get("since"), client.time)}
 
 
 async def send_action(
@@ -1515,7 +1545,7 @@ def _next_batch(inserts: Sequence[documents.Insert], start: int) -> list[documen
 
 def skipped_workflows(count: int, request: job_api.RequeueRequest) -> str:
     """Return the advice for the workflows of a requeue that only a fork can continue."""
-    options = " ".join(f"--{name} {quoted(text)}" for name, text in request.filters().items())
+    options = options_of(request.filters())
     fork = command_line(
         "raftq fork", request.path or request.queue or "", options=options or "--all"
     )

@@ -1,5 +1,6 @@
 """Build shell commands that users can copy and paste safely. Pure."""
 
+from collections.abc import Mapping
 from shlex import quote
 
 
@@ -7,6 +8,11 @@ def quoted(text: str) -> str:
     """Quote a word for the shell, so that people can still read it: ``"it's"`` and not ``'it'"'"'s'``."""
     is_safe_in_double_quotes = set('"$`\\!').isdisjoint(text)
     return f'"{text}"' if "'" in text and is_safe_in_double_quotes else quote(text)
+
+
+def options_of(fields: Mapping[str, object]) -> str:
+    """Return the quoted options for the fields of a request, such as ``--key-prefix 'a b'``."""
+    return " ".join(f"--{name.replace('_', '-')} {quoted(str(it))}" for name, it in fields.items())
 
 
 def command_line(command: str, *names: str, options: str = "") -> str:

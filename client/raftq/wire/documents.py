@@ -5,7 +5,7 @@ a request are refused, so that a typo is noticed. The value of a task is either 
 (``value_b64``, in Base64).
 """
 
-from typing import Annotated, Any, Final, Literal, TypeAlias, TypedDict, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar, get_args
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
@@ -622,19 +622,12 @@ class TaskFilter(Document):
     err: Selector[Annotated[str, Meta(max_length=4_096)]] = UNSET
     error: Selector[Annotated[str, Meta(max_length=4_096)]] = UNSET
     origin: Selector[Annotated[str, Meta(max_length=256)]] = UNSET
+    key_prefix: Selector[TaskKey] = UNSET
+    since: TimeMs = 0
 
     def filters(self) -> dict[str, Any]:
         """Return those of these fields that are given."""
         return {it: value for it in TaskFilter.__struct_fields__ if (value := getattr(self, it))}
-
-
-class Filters(TypedDict, total=False):
-    """The fields of :class:`TaskFilter` as keyword arguments. An empty one is refused, and so is a ``group`` of None."""
-
-    group: str
-    err: str
-    error: str
-    origin: str
 
 
 SearchText = Annotated[str, Meta(max_length=256)]
@@ -652,8 +645,8 @@ class TasksRequest(TaskFilter):
     in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
     Replaced uses that are still running come first, in their order.
 
-    ``group``, ``err``, ``error``, ``origin`` and ``text`` select as in a list of jobs. They need ``queue`` or ``after``, and
-    the response is then a page, which can be empty without being the last one.
+    ``group``, ``err``, ``error``, ``origin``, ``key_prefix``, ``since`` and ``text`` select as in a list of jobs. They
+    need ``queue`` or ``after``, and the response is then a page, which can be empty without being the last one.
 
     ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer together with their headers.
     """
@@ -662,6 +655,7 @@ class TasksRequest(TaskFilter):
     claimant: Selector[str] = UNSET
     state: TaskState | UnsetType = UNSET
     text: Selector[SearchText] = UNSET
+    key_prefix: TaskKey = ""  # only an action refuses an empty one
     key: Selector[TaskKey] = UNSET
     id: Selector[Annotated[list[Id], Meta(max_length=1_000)]] = UNSET
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100

@@ -73,10 +73,15 @@ class JobsRequest(JobFilter):
     it was dead-lettered. ``text`` is a part of its arguments or its key, or else its whole id. The arguments are searched as
     JSON, case-insensitively for ASCII letters.
 
+    ``key_prefix`` is the beginning of its key, case-sensitively. ``since`` (inclusive, in ms since the epoch) applies to the
+    time at which a job ended or was dead-lettered, and for any other job to the time at which it was enqueued. Later pages
+    keep the ``since`` of the first.
+
     Send ``next`` of a response as ``cursor``, with the same filter. A page can be empty without being the last one.
     """
 
     text: Selector[SearchText] = UNSET
+    key_prefix: TaskKey = ""  # only an action refuses an empty one
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     omit_values: bool = False
     max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31  # as in a list of tasks

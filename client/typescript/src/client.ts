@@ -190,8 +190,8 @@ export class Client<App = AnyApp> {
 
   /**
    * Calls any JSON endpoint, with failover. `fields` has the path's `{id}`, and the body or the query. A `group`,
-   * `key`, `id`, `ids`, `queue` or `path` that is null, undefined or `[]` is a `TypeError`. Other empty selectors, such
-   * as `key: ""`, are refused too.
+   * `key`, `key_prefix`, `id`, `ids`, `queue` or `path` that is null, undefined or `[]` is a `TypeError`. Other empty
+   * selectors, such as `key: ""`, are refused too.
    */
   async request<M extends Method, P extends Path<M>>(
     method: M,

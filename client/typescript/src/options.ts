@@ -31,7 +31,7 @@ export function checkOptions<T extends object, Name extends keyof T>(
   if (unknown) throw new TypeError(`unknown option ${unknown}; expected one of: ${names.join(", ")}`);
 }
 
-const SELECTORS = ["group", "key", "id", "ids", "queue", "path"];
+const SELECTORS = ["group", "key", "key_prefix", "id", "ids", "queue", "path"];
 
 /** Throws a `TypeError` for a selector that the request would omit, so that it would apply to all tenants or jobs. */
 export function checkSelectors(fields: object = {}): void {

@@ -136,6 +136,15 @@ export function producerTests(port: number): void {
     assert.equal(await show.result(), null);
   });
 
+  test("key_prefix and since select jobs", async () => {
+    const queue = newQueue();
+    const { created: since } = await taskOf(await client.enqueue(queue, {}, { key: "a/1" }));
+    await client.enqueue(queue, {}, { key: "b/1" });
+    const filter = { queue, key_prefix: "a/" };
+    assert.deepEqual((await client.request("GET", "/v1/jobs", { ...filter, since: since! + 1 })).tasks, []);
+    assert.equal((await client.request("POST", "/v1/delete-tasks", { ...filter, since: since! })).count, 1);
+  });
+
   test("a selector without a value is refused, and does not select everything", async () => {
     const queue = newQueue();
     const job = await client.enqueue(queue, {}, { group: "acme", key: 7 });
@@ -145,6 +154,7 @@ export function producerTests(port: number): void {
         () => client.request("GET", "/v1/jobs/{id}", { id: none }),
         () => client.request("POST", "/v1/delete-tasks", { queue, group: none }),
         () => client.pages("POST", "/v1/cancel", { queue, key: none }).next(),
+        () => client.pages("POST", "/v1/cancel", { queue, key_prefix: none }).next(),
         () => client.pages("POST", "/v1/cancel", { queue, ids: none }).next(),
         () => client.unschedule(queue, "daily", { group: none }),
       ];

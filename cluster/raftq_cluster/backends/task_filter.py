@@ -1,4 +1,4 @@
-"""Select tasks by their group, error and text, where they are stored. Pure.
+"""Select tasks by their group, error, key, time and text, where they are stored. Pure.
 
 A text is searched in the stored JSON, because decoding a million values would take ten times as long. JSON can spell a
 text in several ways, so the search tries those of the common encoders.
@@ -38,15 +38,19 @@ class TaskFilter(NamedTuple):
     err: str = ""
     error: str = ""
     origin: str = ""
+    key_prefix: str = ""
+    since: int = 0
     text: str = ""
 
     def may_select(self, task: Task) -> bool:
         """Return whether a task matches. With a ``text``, the caller must still check its row with :meth:`has_text`."""
         shared = task.shared
-        group, err, error, origin, text = self
+        group, err, error, origin, key_prefix, since, text = self
         if (
             (group and group != shared.group)
             or (origin and origin != shared.origin)
+            or (key_prefix and not key_of(shared.optional).startswith(key_prefix))
+            or (since and _time_of(task) < since)
             or err not in shared.err
             or (error and error != mask_error(first_line(shared.err)))
         ):
@@ -67,6 +71,12 @@ class TaskFilter(NamedTuple):
 
 
 NO_FILTER: Final = TaskFilter()
+
+
+def _time_of(task: Task) -> int:
+    """Return when a task ended or was dead-lettered, which is its last change, or else when it was inserted."""
+    is_over = task.has_ended() or task.is_dead_lettered() or task.is_cancelled()
+    return task.modified if is_over else task.created
 
 
 @lru_cache(maxsize=64)

@@ -142,7 +142,8 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
             return "known_version" in fields or "wait_ms" in given
         case "/v1/tasks":
             return ("key" in given and bool(given & {"id", "after", "cursor"})) or bool(
-                given & {"id", "key"} and given & {"group", "err", "error", "origin", "text"}
+                given & {"id", "key"}
+                and given & {"group", "err", "error", "origin", "key_prefix", "since", "text"}
             )
         case "/v1/move-tasks":
             return fields.get("queue") == fields.get("to")
@@ -195,7 +196,10 @@ def has_invalid_job_filter(path: str, given: set[str]) -> bool:
     if path not in ("/v1/cancel", "/v1/requeue"):
         return path == "/v1/jobs" and given >= {"queue", "path"}
     if given & {"ids", "key"}:
-        has_filter = bool(given & {"path", "state", "group", "err", "error", "origin", "cursor"})
+        has_filter = bool(
+            given
+            & {"path", "state", "group", "err", "error", "origin", "key_prefix", "since", "cursor"}
+        )
         return has_filter or ("key" in given and given & {"ids", "queue"} != {"queue"})
     return len(given & {"queue", "path"}) != 1 or "state" in given
 

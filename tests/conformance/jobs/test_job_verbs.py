@@ -446,3 +446,53 @@ async def test_cancel_reaches_a_workflow_before_its_children_even_later_ones(sho
     reports = [*await shop.client.workflows(), *await shop.client.workflows(id="w")]
     texts = [*(it.status for it in reports), (await shop.client.reason("w")).text]
     assert texts == ["cancelling: the group acme is paused"] * 3
+
+
+@on_each_store
+async def test_key_prefix_selects_the_same_jobs_in_each_verb(shop):
+    for id_, key in {"a": "7/a", "b": "70/b", "c": "x7/", "d": ""}.items():
+        await shop.add(id_, key=key)
+    await shop.fail_all()
+    client = shop.client
+    for action in (client.cancel, client.requeue, client.delete_tasks):
+        for empty in ("", None):
+            with pytest.raises(InvalidRequest, match="key_prefix"):
+                await action(queue=f"{MAIL}/err", key_prefix=empty)
+    assert len((await client.jobs("/shop", key_prefix="")).tasks) == 4
+    assert await client.requeue("/shop", key_prefix="7") == 2
+    assert [it.id for it in await client.cancel(path="/shop", key_prefix="7/")] == ["a"]
+    assert [it.id for it in (await client.jobs("/shop", key_prefix="7/")).tasks] == ["a"]
+    assert await client.delete_tasks(queue=f"{MAIL}/err", key_prefix="x") == 1
+    assert await shop.states(*"abcd") == ["cancelled", "waiting", "failed"]
+
+
+@on_each_store
+async def test_since_applies_to_the_end_of_a_job_or_else_to_its_enqueuing(shop):
+    client = shop.client
+    await shop.add("failed-earlier")
+    await shop.fail_all()
+    await shop.add("failed", "finished", "cancelled", "retrying", "running")
+    shop.clock.now_ms += 1
+    held = {task.id: task for task in await client.claim(MAIL, limit=5)}
+    await client.dead_letter(held["failed"], "boom")
+    await client.modify(changes=[held["finished"].change(queue=f"{MAIL}/done/gc=0", delay="1h")])
+    await client.cancel(id="cancelled")
+    await client.retry(held["retrying"], delay="1h", err="boom")
+    await shop.add("new")
+    found = (await client.jobs("/shop", since=0)).tasks
+    assert {task.id for task in found} == {"failed", "finished", "cancelled", "new"}
+    assert await client.delete_tasks(queue=f"{MAIL}/done/gc=0", since=0) == 1
+    assert await client.requeue("/shop", since=0) == 1
+    assert [it.id for it in await client.cancel(path="/shop", since=0)] == ["new"]
+    assert await client.delete_tasks(queue=f"{MAIL}/err", since=0) == 0
+    assert await client.delete_tasks(queue=f"{MAIL}/err", since="1ms") == 1
+
+
+@on_each_store
+async def test_jobs_keeps_the_since_of_its_first_page(shop):
+    await shop.add("a", "b")
+    first = await shop.client.jobs(MAIL, since="1s", limit=1)
+    shop.clock.now_ms += 2_000
+    await shop.add("other", queue="/shop/report")
+    second = await shop.client.jobs(MAIL, first.next, since="1s")
+    assert [task.id for task in first.tasks + second.tasks] == ["a", "b"]

@@ -9,8 +9,9 @@ from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import Client, Insert
 from raftq.cli.error_messages import CONFLICT, NOTHING, OK, USAGE
+from raftq.client.async_client import Filters
 from raftq.testing import ManualClock, MemoryQueue
-from raftq.wire.documents import Filters, TaskFilter
+from raftq.wire.documents import TaskFilter
 from raftq_cluster.service.jobs import bulk
 
 Raftq = Callable[[str], Ran]
@@ -109,10 +110,10 @@ def test_rm_rejects_unclear_selection(raftq: Raftq, words: str) -> None:
 def test_command_passes_each_filter_and_refuses_an_empty_one(
     raftq: Raftq, command: str, name: str
 ) -> None:
-    line = f"{command} /shop {'' if command == 'jobs' else '--dry-run'} --{name}="
-    ran = raftq(f"{line}absent")
+    line = f"{command} /shop {'' if command == 'jobs' else '--dry-run'} --{name.replace('_', '-')}="
+    ran = raftq(line + ("2999-01-01" if name == "since" else "absent"))
     assert (ran.code, ran.out) == (OK if command == "jobs" else NOTHING, "")
-    assert "it is empty" in raftq(line).err
+    assert ("not a duration" if name == "since" else "it is empty") in raftq(line).err
     assert name in Filters.__annotations__
 
 
@@ -154,3 +155,21 @@ def test_history_deletes_records_at_and_below_a_path(raftq: Raftq, client: Clien
 def test_cancel_ignores_the_shield_header_without_a_workflow(raftq: Raftq, client: Client) -> None:
     client.put_many([Insert("/shop/mail", {}, group="a", headers={"raftq-shield": "on"})])
     assert raftq("cancel /shop --group a --yes").err == "1 task cancelled\n"
+
+
+def test_since_counts_back_from_the_cluster_time(
+    raftq: Raftq, queue: MemoryQueue[ManualClock]
+) -> None:
+    queue.clock.jump(90_000)
+    for command in ("requeue", "cancel --state failed", "rm"):
+        line = f"{command} /shop --group a --dry-run --since"
+        assert (raftq(f"{line} 1m").code, ": 2 " in raftq(f"{line} 2m").err) == (NOTHING, True)
+
+
+def test_advice_keeps_the_filters(raftq: Raftq, client: Client) -> None:
+    client.put_many([Insert("/shop/run", {}, group="a", key="k1", kind="workflow")])
+    client.retry(*client.claim("/shop/run"), delay="1h", err="boom")
+    filters = "--group a --key-prefix k --since 1000"
+    assert f"raftq cancel /shop {filters} " in raftq(f"rm /shop {filters} --yes").err
+    advice = raftq(f"jobs /shop --state failed {filters}").err
+    assert "--key-prefix k --since '1970-01-01 00:00:01+00:00'" in advice

@@ -20,7 +20,7 @@ OTHER_FIELDS = {
     "search_history": ("schedule",),
     "docs": ("key", "key_start", "key_end", "known_version"),
     "events": ("after", "prefix"),
-    "workflows": ("key_prefix",),
+    **dict.fromkeys(("workflows", "jobs", "tasks"), ("key_prefix",)),
     "groups": ("group",),  # "" selects the tasks without a group
     "task": ("while_in",),
     "signal_workflow": ("signal_id", "by"),

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         "raftq cancel 4x2k9f01",
         "raftq cancel /shop/report --state scheduled --dry-run",
         "raftq cancel /shop --group acme",
+        "raftq cancel /crawler --key-prefix crawl-7/",
         "raftq cancel /shop --all",
     ),
 )
@@ -47,14 +48,15 @@ def command(
     cancelled at once, unless they have an undo. Any other task is deleted if a worker holds it, or if its queue is not
     named APP/FUNCTION.
     """
-    from raftq.cli.job_actions import Tally
+    from raftq.cli.job_actions import Tally, fields_of
     from raftq.wire.jobs import CHANGED, CancelRequest
 
     by_path = (filters := given(filters)) or everything
     if by_path and len(args) > 1:
         raise click.UsageError("Name one app or function with --all or a filter.")
-    tally, request = Tally(), CancelRequest(dry_run=invocation.dry_run, **filters)
+    tally = Tally()
     with invocation.client() as client:
+        request = CancelRequest(dry_run=invocation.dry_run, **fields_of(client, filters))
         if by_path:
             request.path = args[0]
             _confirm(invocation, client, request)

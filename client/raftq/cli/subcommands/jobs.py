@@ -1,7 +1,6 @@
 """``raftq jobs``: count jobs by function and state, or list those in a state."""
 
 import heapq
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice
@@ -25,6 +24,7 @@ from raftq.cli.job_search import (
     served_functions,
 )
 from raftq.cli.suggestions import warn_if_unknown_path
+from raftq.wire.command_line import command_line, options_of
 from raftq.wire.sizes import LISTED_BYTES
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def command(
 
 
 def _list_jobs(
-    invocation: Invocation, client: "Client", path: str, filters: dict[str, str], limit: int
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, Any], limit: int
 ) -> None:
     """Print up to ``limit`` matching jobs, and a hint at the jobs that the list leaves out."""
     from raftq.cli.columns import JOBS, JOBS_WITH_STATE
@@ -137,14 +137,13 @@ def _matching(
 
 
 def _report_retrying(
-    invocation: Invocation, client: "Client", path: str, filters: dict[str, str]
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, Any]
 ) -> None:
     """Report how many matching jobs will be retried, because the list of failed jobs does not include them."""
     retrying = sum(1 for _ in _matching(invocation, client, path, omit_values=True, **filters))
     if retrying:
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
-        options = [word for name, value in filters.items() for word in (f"--{name}", value)]
-        hint = shlex.join(filter(None, ["raftq", "jobs", path, *options]))
+        hint = command_line("raftq jobs", *filter(None, [path]), options=options_of(filters))
         invocation.say(f"{subject} failed and will be retried: {hint}")
 
 
@@ -171,7 +170,7 @@ def _list_groups(
 
 
 def _count_by_function(
-    invocation: Invocation, client: "Client", path: str, filters: dict[str, str]
+    invocation: Invocation, client: "Client", path: str, filters: dict[str, Any]
 ) -> None:
     """Print a row for each function that has matching jobs. They are counted here, because nodes count by queue."""
     from msgspec import convert

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         "raftq requeue 4x2k9f01",
         "raftq requeue emails/err --all",
         "raftq requeue /shop --err 'Connection refused' --dry-run",
+        "raftq requeue /shop --group acme --since 2d",
         "raftq requeue emails/err --all --to emails/slow",
     ),
 )
@@ -43,15 +44,17 @@ def command(
     """
     from msgspec import UNSET
 
-    from raftq.cli.job_actions import Tally
+    from raftq.cli.job_actions import Tally, fields_of
     from raftq.client.async_client import skipped_workflows
     from raftq.wire.jobs import RequeueRequest
 
     by_path = (filters := given(filters)) or everything
     if by_path and len(args) > 1:
         raise click.UsageError("Name one path with --all or a filter.")
-    tally, request = Tally(), RequeueRequest(to=to or UNSET, dry_run=invocation.dry_run, **filters)
+    tally = Tally()
     with invocation.client() as client:
+        fields = fields_of(client, filters)
+        request = RequeueRequest(to=to or UNSET, dry_run=invocation.dry_run, **fields)
         if by_path:
             request.path = args[0]
         else:

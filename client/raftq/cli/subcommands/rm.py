@@ -1,6 +1,5 @@
 """``raftq rm``: delete tasks by id, or all tasks of a queue or a group."""
 
-import shlex
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,6 +16,7 @@ from raftq.cli.invocation import (
 from raftq.cli.job_search import filter_options, given, not_empty, refuse_workflows
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.targets import TARGET_HELP
+from raftq.wire.command_line import command_line, options_of
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -62,6 +62,7 @@ def command(
     With --group, it likewise deletes that group's jobs in all states, from the app or function PATH. An app's path includes
     the group's schedules. Unfinished workflows and their children are kept, and the command fails if any task remains.
     """
+    from raftq.cli.job_actions import fields_of
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
     from raftq.model.tasks import Delete
@@ -80,7 +81,7 @@ def command(
         option = "--queue" if queue else "--group"
         raise click.UsageError(f"{option} deletes in many requests: leave out --idempotency-key.")
     with invocation.client() as client:
-        request = DeleteTasksRequest(force=force, **filters)
+        request = DeleteTasksRequest(force=force, **fields_of(client, filters))
         if queue:
             request.queue = queue
         else:
@@ -117,19 +118,22 @@ def _purge_group(invocation: Invocation, client: "Client", request: "DeleteTasks
     action = f"deleted from {place}"
     if invocation.dry_run or not found.count:
         report_count(invocation, found.count, action)
-        return _report_remaining(invocation, replace(found, count=0), place, group)
+        return _report_remaining(invocation, replace(found, count=0), request)
     tasks = "1 task" if found.count == 1 else f"{found.count} tasks"
     schedules = ", including any schedules there" if request.path else ""
     invocation.confirm(f"Delete {tasks} of the group {group!r} in {place}{schedules}?")
     run_bulk(invocation, client, replace(request, before=found.before), action)
     # Count again, because a task can have moved to a queue that the deletion had passed.
     left = run_bulk(invocation, client, replace(request, dry_run=True))
-    return _report_remaining(invocation, left, place, group)
+    return _report_remaining(invocation, left, request)
 
 
-def _report_remaining(invocation: Invocation, left: "BulkReply", place: str, group: str) -> int:
+def _report_remaining(
+    invocation: Invocation, left: "BulkReply", request: "DeleteTasksRequest"
+) -> int:
     """Say why tasks of a group remain, and return the exit code."""
-    cancel = shlex.join(["raftq", "cancel", place, "--group", group])
+    place = request.path or request.queue or ""
+    cancel = command_line("raftq cancel", place, options=options_of(request.filters()))
     if left.workflows:
         invocation.say(
             f"unfinished workflows and children that remain: {left.workflows}. To end them: {cancel}"

@@ -132,14 +132,14 @@ class _Action(ABC):
         else:
             cursor = Cursor((await self._read("time", wire.TimeRequest())).now)
             if request.idempotency_key and not request.dry_run:  # a retry would get a later time
-                return api.ActionReply(results=[], before=cursor.before, next=str(cursor))
-        self._before = cursor.before
+                return api.ActionReply(results=[], before=cursor.time, next=str(cursor))
+        self._before = cursor.time
         listing = Listing(self._call, self._client, request)
         tasks, following = await listing.page(passes, cursor, PAGE_TASKS)
         self._index = listing.index
-        await self._apply_page(tasks, cursor.before)
+        await self._apply_page(tasks, cursor.time)
         results, next_ = list(self._results.values()), str(following) if following else UNSET
-        return api.ActionReply(results=results, before=cursor.before, next=next_)
+        return api.ActionReply(results=results, before=cursor.time, next=next_)
 
     async def _read(self, verb: str, document: wire.Document) -> Any:
         """Read with the node's permissions, because a client may change a task without ``read``."""
@@ -449,7 +449,9 @@ class _Cancel(_Action):
         for ancestor in ancestors:
             if ancestor.id in cancelling or await self._is_selected(ancestor):
                 return is_shielded or task.parent not in cancelling
-        return is_shielded and bool(self._request.group)
+        # These filters can select a child without its workflow, although they do not aim at it.
+        request = self._request
+        return is_shielded and bool(request.group or request.key_prefix or request.since)
 
     async def _plan(self, task: wire.Task) -> Plan:
         if task.id in self._ancestry.cancelling:

@@ -1,13 +1,15 @@
 """List and count jobs by function and state, from the tasks and the counts of their queues.
 
-A listing is a sequence of *scans*, each of one queue. A cursor is ``BEFORE:PASS:POSITION:QUEUE``: the time of the first
-page, and the scan at which the next page begins. Every page lists the queues again, because they can come and go.
+A listing is a sequence of *scans*, each of one queue. A cursor is ``TIME:PASS:POSITION:QUEUE``: the ``before`` of an
+action or the ``since`` of a list, as of the first page, and the scan at which the next page begins. Every page lists the
+queues again, because they can come and go.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
@@ -21,7 +23,7 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.checks.names import check_queue
-from raftq_cluster.service.protocol.jobs import data_bytes
+from raftq_cluster.service.protocol.jobs import ENDED_STATES, data_bytes
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
@@ -50,7 +52,7 @@ _TASK_STATES: Final[dict[str, wire.TaskState]] = {
 class Cursor(NamedTuple):
     """Where a listing continues."""
 
-    before: int = 0
+    time: int = 0
     pass_number: int = 0
     position: str = FIRST_PAGE
     queue: str = ""
@@ -58,8 +60,8 @@ class Cursor(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "Cursor":
         """Return the cursor for a text that has the pattern of ``JobFilter.cursor``, and is not empty."""
-        before, pass_number, position, queue = text.split(":", 3)
-        return cls(int(before), int(pass_number), position, queue)
+        time, pass_number, position, queue = text.split(":", 3)
+        return cls(int(time), int(pass_number), position, queue)
 
     def __str__(self) -> str:
         return ":".join(map(str, self))
@@ -72,10 +74,14 @@ class _Scan(NamedTuple):
 
 
 def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
-    """Return whether a task has the group, the origin and the error that a filter asks for, if it does."""
-    has_group = selection.group in (UNSET, task.group) and selection.origin in (UNSET, task.origin)
+    """Return whether a task has what the fields of ``wire.TaskFilter`` ask for, as ``TaskFilter.may_select`` does."""
     return (
-        has_group and (selection.err or "") in task.err and selection.error in (UNSET, task.error)
+        selection.group in (UNSET, task.group)
+        and selection.origin in (UNSET, task.origin)
+        and (selection.err or "") in task.err
+        and selection.error in (UNSET, task.error)
+        and (task.key or "").startswith(selection.key_prefix or "")
+        and (task.modified if task.state in ENDED_STATES else task.created) >= selection.since
     )
 
 
@@ -136,7 +142,7 @@ class Listing:
                 break
         if not scans:
             return found, None
-        return found, Cursor(cursor.before, scans[-1].pass_number, position, scans[-1].queue)
+        return found, Cursor(cursor.time, scans[-1].pass_number, position, scans[-1].queue)
 
     async def _read(
         self, scan: _Scan, position: str, limit: int, *, with_values: bool
@@ -232,9 +238,10 @@ async def jobs(
     call: Call, client: ServiceApi, document: api.JobsRequest
 ) -> tuple[int, api.JobsReply]:
     """Return a page of the jobs that match a filter."""
-    listing = Listing(call, client, document, document.text)
     states = (document.state,) if document.state else _ALL_STATES
-    cursor = Cursor.parse(document.cursor) if document.cursor else Cursor()
+    cursor = Cursor.parse(document.cursor) if document.cursor else Cursor(document.since)
+    # A client turns "2d" into a later time for each page, and the backend would search again for each new filter.
+    listing = Listing(call, client, replace(document, since=cursor.time), document.text)
     tasks, following = await listing.page(
         [states], cursor, document.limit, with_values=not document.omit_values
     )
