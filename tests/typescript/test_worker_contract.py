@@ -164,6 +164,18 @@ def test_worker_runs_suspect_after_other_jobs_without_blaming_it_for_them(app: D
     assert app.client.task(id_).expired_leases == 2
 
 
+@pytest.mark.parametrize("app", ["typescript"], indirect=True)
+def test_worker_blames_suspect_only_for_its_own_unhandled_rejection(app: Deployment) -> None:
+    app.start()
+    assert app.outcome(app.enqueue("forget")) == ("finished", 0)
+    healthy = suspect(app, "sleep", "second")
+    app.until(lambda: app.restarts == 1, "the forgotten promise has ended the process")
+    assert app.client.task(healthy).state == "finished"
+    guilty = suspect(app, "crash", "second")
+    app.until(lambda: app.restarts == 2, "the suspect has ended the process")
+    assert app.client.task(guilty).expired_leases == 2
+
+
 # --- timeouts and cancellations -----------------------------------------------------------------
 
 

@@ -7,6 +7,7 @@ import { createHash } from "node:crypto";
 import { serial } from "./batch.ts";
 import { hasCode, RaftqError, Reject, RetryError, Snooze } from "./errors.ts";
 import { snapshot } from "./json.ts";
+import { postponingOtherRejections } from "./rejections.ts";
 import { AttemptLog, errorText, snoozeReason } from "./text.ts";
 import { backoffMs, sleep, wholeMs } from "./time.ts";
 import { uploadTimeMs } from "./transport.ts";
@@ -66,8 +67,19 @@ export class Run {
   /** Runs the job once `previous` has ended, and a suspect once it `isAlone`. Never rejects. */
   async execute(onHandled: () => void, previous?: Promise<void>, isAlone?: () => boolean): Promise<void> {
     await previous;
-    const outcome = (await this.#beforeStart(isAlone)) ?? (await this.#callHandler());
-    onHandled();
+    const unstarted = await this.#beforeStart(isAlone);
+    const run = async () => {
+      const outcome = unstarted ?? (await this.#callHandler());
+      onHandled();
+      await this.#store(outcome);
+    };
+    if (unstarted || !isAlone) return run();
+    await postponingOtherRejections(run, (reason) =>
+      this.#warn(`may finish before an unhandled rejection of other code ends this process: ${errorText(reason)}`),
+    );
+  }
+
+  async #store(outcome: Outcome): Promise<void> {
     this.#phase = "flushing";
     clearTimeout(this.#timers.get("timeout"));
     try {

@@ -5,16 +5,19 @@ import { Client, Reject, RetryError, type RunningJob, Snooze } from "raftq";
 
 const { APP, FOLDER, LEASE_MS, DRAIN_MS, RAFTQ_URL } = process.env;
 const RESULTS: Record<string, unknown> = { opaque: new Map(), huge: "x".repeat(17 * 2 ** 20) };
+let onNextStart = () => {};
 
 async function run({ action }: { action: string }, job: RunningJob): Promise<unknown> {
   const note = (event: string) => appendFileSync(`${FOLDER}/events`, `${event} ${job.id}\n`);
   note("started");
+  onNextStart();
   job.signal.onabort = () => note("interrupted");
   if (action === "raise") throw new Error("no\x1b[0m\rpaper");
   if (action === "reject") throw new Reject("no paper");
   if (action === "retry") throw new RetryError("no paper", { delayMs: 600_000 });
   if (action === "snooze") throw new Snooze(600_000);
   if (action === "crash") void sleep(100).then(() => Promise.reject(new Error("nobody awaits this")));
+  if (action === "forget") void new Promise<void>((resolve) => (onNextStart = resolve)).then(() => Promise.reject());
   if (action === "sleep") await sleep(500);
   if (action === "oversleep") await sleep(15_000);
   if (action === "hang" || action === "crash") await new Promise(() => {});
