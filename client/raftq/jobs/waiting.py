@@ -7,9 +7,9 @@ from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
-from raftq.errors import JobNotFound, RaftqError
-from raftq.jobs.definition import JobApp, app_state, kept_for_ms
-from raftq.jobs.handles import KEEP_HINT, Job, check_may_wait, ref_of
+from raftq.errors import RaftqError
+from raftq.jobs.definition import JobApp, app_state
+from raftq.jobs.handles import Job, check_may_wait, ref_of
 from raftq.model.tasks import Task
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.wire.durations import Duration, duration_s
@@ -30,9 +30,11 @@ def as_completed(jobs: Iterable[J], timeout: Duration | None = None) -> "AsCompl
     you pass, in no particular order. It polls 256 jobs at a time, at least once a second, and faster while it
     finds ended ones. After its first response, it continues through outages. ``timeout`` counts from this call.
 
+    A job that does not exist, for example because it was replaced or is not kept, is yielded too. Its ``result()``
+    raises ``JobNotFound``.
+
     Raises:
         TimeoutError: a poll after the timeout has failed, or has found jobs that have not ended. They are not cancelled.
-        JobNotFound: a job is no longer kept, or was never enqueued. Or, at the call, a handle's function has no ``keep``.
         Reject: you call this inside another job, which must not wait.
     """
     return AsCompleted(jobs, inf if timeout is None else duration_s(timeout))
@@ -43,9 +45,6 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
 
     def __init__(self, jobs: Iterable[J], timeout_s: float) -> None:
         self._pending = dict(enumerate(jobs))  # by position, because a handle can be listed twice
-        for job in self._pending.values():
-            if kept_for_ms(job.function) is None:
-                raise JobNotFound(f"the result of {job} is not kept; {KEEP_HINT}")
         self._total = len(self._pending)
         self._ended: list[int] = []
         self._deadline = SYSTEM_CLOCK.monotonic() + timeout_s
@@ -124,7 +123,8 @@ async def _has_ended(client: AsyncClient, job: Job[Any], tasks: dict[str, Task])
         task = await ref.look_up(client)  # another job may have the key by now
     if task is None or task.queue not in queues_of(queue):
         ref.check_is_sent()
-        raise JobNotFound(f"there is no {job}: it is no longer kept, or was never enqueued")
-    has_ended = task.queue != queue or bool(task.cancelled)
+        has_ended = True
+    else:
+        has_ended = task.queue != queue or bool(task.cancelled)
     check_may_wait(job, is_decided=has_ended)
     return has_ended

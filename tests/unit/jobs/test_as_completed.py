@@ -135,19 +135,30 @@ def test_as_completed_sees_what_loop_finishes_in_inline_mode() -> None:
             next(ended)
 
 
-def test_as_completed_refuses_job_without_keep_at_call() -> None:
-    unkept = App("/shop").job(print)
-    with pytest.raises(JobNotFound, match="keep="):
-        as_completed([unkept.job(id="7")])
+def test_as_completed_takes_jobs_whose_function_has_no_keep() -> None:
+    other = App("/billing")
+    charge = other.job(name="charge")(lambda: 7)
+    with InMemoryApp(other) as jobs:
+        kept, unkept = other.find(charge.options(keep="1h").enqueue().id), charge.enqueue()
+        with pytest.raises(TimeoutError, match="2 of 2"):
+            next(as_completed([kept, unkept]))
+        jobs.advance()
+        assert set(as_completed([kept, unkept])) == {kept, unkept}
+        assert kept.result() == 7
 
 
-def test_as_completed_raises_for_missing_or_unrelated_task() -> None:
+def test_as_completed_leaves_missing_or_unrelated_task_to_result() -> None:
     with InMemoryApp(app) as jobs:
         expired, unrelated = invert.enqueue(2), invert.job(id=approve.enqueue(1).id)
         jobs.advance("2h")
-        for job in (expired, unrelated, invert.job("unused")):
-            with pytest.raises(JobNotFound, match="no longer kept, or was never enqueued"):
-                next(as_completed([job]))
+        debounced = invert.options(key="k", replace=True)
+        replaced, latest = debounced.enqueue(1), debounced.enqueue(4)
+        jobs.advance()
+        missing = {expired, unrelated, replaced, invert.job("unused")}
+        assert set(as_completed([*missing, latest])) == {*missing, latest}
+        for job in missing:
+            with pytest.raises(JobNotFound):
+                job.result()
 
 
 def test_as_completed_refuses_to_wait_inside_job() -> None:
