@@ -388,8 +388,10 @@ class App(MigrationHints):
         """Store headers with each new job, such as the request's tenant. A :meth:`middleware` reads ``job.headers``.
 
         ``enqueue``, ``then`` and ``with_start`` call the function at once with the new :class:`Job`, and ``schedule``
-        calls it with None. They raise its errors. It returns strings by name; None omits one header, or all. Later
-        functions override earlier ones. Children and follow-ups inherit headers, and a workflow's body never calls it.
+        calls it with None. They raise its errors. It returns strings by name; a value of None omits that header, even an
+        inherited one. It can also return None to add nothing. Later functions override earlier ones.
+
+        Children and follow-ups inherit headers, and a workflow's body never calls it.
 
         A job has at most 64 headers with 256 KiB in all. Names that begin with ``raftq-`` are reserved.
         """

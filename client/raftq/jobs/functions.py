@@ -297,7 +297,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if parents:
             raise TypeError("a schedule takes no jobs as arguments")
         fields: dict[str, Any] = {**options, "key": stored_key(options["key"])}
-        fields["headers"] = _headers_of(self, None)
+        fields["headers"] = _headers_of(self, None, {})
         if meta := (header or {}).get(META):
             fields["meta"] = encode_json(meta)
         times = schedule if isinstance(schedule, Schedule) else Schedule(schedule)
@@ -418,14 +418,13 @@ def _insert_in_transaction(connection: Any, insert: Insert) -> Any:
 
 
 def prepare(
-    function: JobFunction[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]
+    function: JobFunction[..., R],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    inherited_headers: dict[str, str] | None = None,
 ) -> tuple[Job[R], Insert]:
     """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
-    if is_worker_loading.get():
-        raise MisuseError(
-            f"each worker that loads this module would enqueue {function.name} again: move the call into a function, or"
-            ' below `if __name__ == "__main__":`'
-        )
+    _refuse_while_worker_loads(function)
     spec, options = spec_of(function), options_of(function)
     value, header, parents = _encode_arguments(function, args, kwargs)
     dependencies = {}
@@ -459,7 +458,7 @@ def prepare(
         after_needs=_after_needs(options, has_parents=bool(parents)),
         key=key,
         if_key_exists="replace" if job.is_replacement else "replace_failed",
-        headers=_headers_of(function, job) or None,
+        headers=_headers_of(function, job, inherited_headers or {}) or None,
         kind="workflow" if spec.is_workflow else "job",
         expires=None if expires_ms is None else expires_ms / 1_000,
         keep=None if keep_ms is None else keep_ms / 1_000,
@@ -468,7 +467,17 @@ def prepare(
     return job, spec.final_insert(insert)
 
 
-def _headers_of(function: JobFunction[..., Any], job: Job[Any] | None) -> dict[str, str]:
+def _refuse_while_worker_loads(function: JobFunction[..., Any]) -> None:
+    if is_worker_loading.get():
+        raise MisuseError(
+            f"each worker that loads this module would enqueue {function.name} again: move the call into a function, or"
+            ' below `if __name__ == "__main__":`'
+        )
+
+
+def _headers_of(
+    function: JobFunction[..., Any], job: Job[Any] | None, inherited: dict[str, str]
+) -> dict[str, str]:
     """Return the headers of a new job, or for None of a schedule. A body calls no hook, because it is replayed."""
     is_unrecorded = job is not None and options_of(function).get("history") is False
     headers = {HISTORY_HEADER: "off"} if is_unrecorded else {}
@@ -480,7 +489,8 @@ def _headers_of(function: JobFunction[..., Any], job: Job[Any] | None) -> dict[s
         if any(name.startswith(RESERVED_HEADER_PREFIX) for name in given):
             raise TypeError(f"@app.headers cannot set the reserved names {RESERVED_HEADER_PREFIX}*")
         headers |= {name: text for name, text in given.items() if text is not None}
-    return headers
+        inherited = {name: text for name, text in inherited.items() if name not in given}
+    return inherited | headers
 
 
 def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds | None:
@@ -549,16 +559,16 @@ def _check_replacement(options: CallOptions) -> None:
 
 
 def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task) -> Insert:
-    """Return the insert of a child or follow-up with what it inherits from ``parent``, unless it names its own."""
+    """Return the insert of a child or follow-up with the options of ``parent``, unless it names its own."""
     options = options_of(function)
-    headers = job_state.app_headers(parent)
+    headers = dict(insert.headers or {})
     if "history" not in options and parent.headers.get(HISTORY_HEADER) == "off":
         headers[HISTORY_HEADER] = "off"
     return dataclasses.replace(
         insert,
         group=options.get("group", parent.group),
         priority=options.get("priority", parent.priority),
-        headers={**headers, **(insert.headers or {})},
+        headers=headers,
     )
 
 

@@ -40,10 +40,12 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
     """Return the task of a command. Its id is random, because another client could take one that it can predict."""
     call: ChildCall = command.action
     insert = with_inherited(never_duplicate(call.insert), call.function, parent)
+    headers = {**job_state.app_headers(parent), **(insert.headers or {})}
     if command.is_shielded():
-        insert = replace(insert, headers={**(insert.headers or {}), SHIELD_HEADER: "on"})
+        headers[SHIELD_HEADER] = "on"
     return replace(
         insert,
+        headers=headers,
         id=f"{run}.{number}.{token_hex(8)}",
         parent="" if command.kind == "enqueue" else parent.id,
     )

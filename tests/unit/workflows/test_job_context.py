@@ -74,6 +74,22 @@ def test_headers_of_follow_up_are_merged_after_retry(app, jobs):
     assert seen == [{"tenant": "acme", "user": "ada", "request": "2"}]
 
 
+@pytest.mark.usefixtures("hooked")
+def test_follow_up_omits_inherited_header_for_which_hook_returns_none(app, jobs):
+    seen = []
+    second = app.job(name="second")(lambda: seen.append(raftq.current_job().headers))
+
+    @app.job
+    def first() -> None:
+        tenant.set(None)
+        raftq.current_job().then(second)
+        second.enqueue()
+
+    as_tenant("acme", first.enqueue)
+    jobs.advance()
+    assert seen == [{}, {}]
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_headers_reach_steps_and_children_without_hook_in_replay(app, jobs, hooked, is_async):
     child = app.job(whose)
@@ -146,8 +162,9 @@ def test_middleware_of_batch_sees_only_shared_headers(app, jobs, is_async, secon
     assert [it.result() for it in handles] == [[shared, "acme"], [shared, second]]
 
 
-def test_follow_ups_of_mixed_batch_keep_the_headers_of_their_own_jobs(app, jobs):
-    app.headers(lambda _job: {"tenant": tenant.get() or "public"})
+@pytest.mark.parametrize("default", ["public", None])
+def test_follow_ups_of_mixed_batch_keep_the_headers_of_their_own_jobs(app, jobs, default):
+    app.headers(lambda _job: {"tenant": tenant.get() or default})
     seen = []
 
     @app.job
