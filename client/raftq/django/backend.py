@@ -41,6 +41,7 @@ from raftq.jobs.definition import (
     app_state,
     current_batch,
     inline_runner,
+    is_in_memory,
     spec_of,
 )
 from raftq.jobs.functions import enqueue_prepared, prepare
@@ -215,8 +216,11 @@ class RaftqBackend(BaseTaskBackend):
         waiting = enqueuing.open_transactions()
         if not self.options.get("enqueue_on_commit", True):
             waiting &= {database}
-        if runner := inline_runner(self.app):  # it does not use the database
-            database, waiting = None, set() if database in waiting else waiting
+        runner = inline_runner(self.app)
+        if is_in_memory(self.app):  # it does not use the database
+            if database in waiting:
+                waiting = set() if runner else {database}
+            database = None
         if database and not waiting and connections[database].get_autocommit():
             with transaction.atomic(database):  # so that the signal precedes the task's start
                 return self.enqueue(task, args, kwargs)

@@ -204,6 +204,11 @@ awaiting_loop: Final = ContextVar[AbstractEventLoop | None]("raftq_awaiting_loop
 active_run: Final = ContextVar[ActiveRun | None]("raftq_active_run", default=None)
 
 
+def is_in_memory(app: JobApp) -> bool:
+    """Return whether a test runs the app, with ``InMemoryApp`` or inline. No job may then reach a real cluster."""
+    return app_state(app).in_memory is not None
+
+
 def inline_runner(app: JobApp) -> InlineRunner | None:
     """Return the runner of an app within ``app.inline()``, and otherwise None."""
     in_memory = app_state(app).in_memory

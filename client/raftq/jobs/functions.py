@@ -41,6 +41,7 @@ from raftq.jobs.definition import (
     app_state,
     current_batch,
     inline_runner,
+    is_in_memory,
     kept_for_ms,
     options_of,
     spec_of,
@@ -384,7 +385,9 @@ def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
     app, connection = job.function.app, options_of(job.function).get("connection")
     if connection is None and _try_defer(job, insert):
         return None
-    if connection is not None and inline_runner(app) is None:
+    if connection is not None and insert.after:
+        raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
+    if connection is not None and not is_in_memory(app):
         # Whether it is a duplicate is decided after the commit. In a group, the key could lead to another tenant's job.
         ref_of(job).is_by_key = bool(job.key) and not insert.group
         return _insert_in_transaction(connection, insert)
@@ -393,8 +396,6 @@ def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
 
 
 def _insert_in_transaction(connection: Any, insert: Insert) -> Any:
-    if insert.after:
-        raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
     return insert_in_transaction(
         connection,
         insert.queue,

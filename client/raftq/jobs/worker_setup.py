@@ -19,7 +19,14 @@ from raftq.errors import InvalidRequest
 from raftq.jobs import job_state, results
 from raftq.jobs.batch_runs import batch_handler_of
 from raftq.jobs.config import DEFAULT_POOL, refuse_options
-from raftq.jobs.definition import JobApp, JobDefinition, app_state, log_level_of, spec_of
+from raftq.jobs.definition import (
+    JobApp,
+    JobDefinition,
+    app_state,
+    is_in_memory,
+    log_level_of,
+    spec_of,
+)
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.resources import open_resource
@@ -135,7 +142,7 @@ def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFu
 
 
 def _is_mocked(function: JobFunction[..., Any]) -> bool:
-    is_test = app_state(function.app).in_memory is not None
+    is_test = is_in_memory(function.app)
     return is_test and function.function is not function.__wrapped__
 
 

@@ -16,7 +16,14 @@ from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import job_state, results
 from raftq.jobs.config import JobConfig, refuse_options
-from raftq.jobs.definition import JobApp, JobSpec, app_state, inline_runner, log_level_of, spec_of
+from raftq.jobs.definition import (
+    JobApp,
+    JobSpec,
+    inline_runner,
+    is_in_memory,
+    log_level_of,
+    spec_of,
+)
 from raftq.jobs.dependencies import is_job, referred_job
 from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handler import Middleware
@@ -181,7 +188,7 @@ class WorkflowSpec(JobSpec):
     def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
         """Make a worker run the workflows of this function."""
         self._inspect_once()
-        is_test = app_state(self._workflow.app).in_memory is not None
+        is_test = is_in_memory(self._workflow.app)
         is_async = is_async_function(self._workflow.function)
         program = Program(
             function=self._workflow,

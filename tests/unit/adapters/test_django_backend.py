@@ -127,6 +127,18 @@ def test_enqueue_waits_for_every_open_transaction(
         assert echo.get_result(result.id).status == TaskResultStatus.SUCCESSFUL
 
 
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_database_option_enqueues_in_memory_at_commit(
+    jobs: InMemoryApp, monkeypatch, rolls_back: bool
+) -> None:
+    monkeypatch.setitem(task_backends["default"].options, "database", "default")
+    with transaction.atomic():
+        echo.enqueue()
+        transaction.set_rollback(rolls_back)
+    jobs.advance()
+    assert len(seen) == (not rolls_back)
+
+
 def test_enqueue_on_commit_can_be_disabled(jobs: InMemoryApp, monkeypatch) -> None:
     monkeypatch.setitem(task_backends["default"].options, "enqueue_on_commit", False)
     with transaction.atomic():

@@ -379,6 +379,17 @@ def test_job_not_found_says_inline_job_has_ended():
         forgotten.enqueue().status()
 
 
+def test_enqueue_in_memory_does_not_use_connection():
+    shop = App("/shop")
+    ship = shop.job(name="ship", keep="1h")(lambda: "shipped").options(connection=object())
+    with InMemoryApp(shop) as jobs:
+        job = ship.enqueue()
+        jobs.advance()
+        assert job.result() == "shipped"
+        with pytest.raises(ValueError, match="cannot wait for other jobs"):
+            ship.options(after=[job]).enqueue()
+
+
 def test_enqueue_rejects_connection_returning_any_awaitable():
     class Answer:
         def __await__(self) -> Iterator[None]:

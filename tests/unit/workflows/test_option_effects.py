@@ -184,6 +184,7 @@ class Case:
 def test_option_takes_effect_or_raises(row, way, monkeypatch):
     place, name, value, accepting, has_effect = row
     case = Case(place, name, value, way)
+    monkeypatch.setattr("raftq.jobs.functions.is_in_memory", lambda _app: False)
     monkeypatch.setattr(
         "raftq.jobs.functions.insert_in_transaction",
         lambda connection, *_, **__: case.connections.append(connection),
