@@ -26,7 +26,6 @@ from raftq.wire.documents import ProblemDetails, TopLevelReply
 
 MAGIC: Final = b"\x89raftq\r\n"  # as in PNG, these bytes reveal a transfer in text mode
 FORMAT: Final = 2
-_DEVELOPMENT_FORMAT: Final = 1  # of builds before 0.1
 MEDIA_TYPE: Final = "application/octet-stream"
 # The largest payload of one frame; several times the size of the largest operation.
 MAX_PAYLOAD_BYTES: Final = 72 * 2**20
@@ -255,11 +254,6 @@ class Reader:
 
 def _decode_header(payload: bytes) -> ExportHeader:
     header = msgspec.msgpack.decode(payload, type=ExportHeader)
-    if header.format == _DEVELOPMENT_FORMAT:
-        raise ExportFileError(
-            "the file was written by a development build from before raftq 0.1, and this version cannot read it:"
-            " import it into a node of that build, and let its workers finish the tasks there"
-        )
     if header.format != FORMAT:
         raise ExportFileError(
             f"the file has format {header.format} (written by raftq {header.version or 'unknown'}),"

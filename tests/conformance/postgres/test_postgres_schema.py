@@ -56,20 +56,6 @@ async def test_start_reports_what_schema_lacks() -> None:
     connection.close()
 
 
-@pytest.mark.parametrize("version", [1, 2])
-async def test_check_and_migrate_refuse_a_schema_of_a_development_build(version: int) -> None:
-    connection = await emptied()
-    await connection.execute(schema.script(NAME))
-    await connection.execute(f"UPDATE {NAME}.schema_version SET version = {version}")
-    await connection.execute(f"ALTER TABLE {NAME}.schema_version RENAME TO migration")
-    assert "development build" in await refusal(Database(shared_server().dsn, NAME))
-    for init in (True, False):
-        with pytest.raises(StartError, match=r"development build.*drop the schema"):
-            await migrate(init=init)
-    await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
-    connection.close()
-
-
 async def test_migrate_ignores_the_migration_table_of_an_application() -> None:
     connection = await emptied()
     await connection.execute(

@@ -106,10 +106,7 @@ def test_reader_detects_missing_or_foreign_part() -> None:
         (export_file.MAGIC, "is truncated"),
         (written([], ExportHeader(format=9, version="9.9")), "format 9 .written by raftq 9.9."),
         (written([], ExportHeader(format=9)), "written by raftq unknown"),
-        (
-            written([], ExportHeader(format=1, version="0.1.0")),
-            "development build from before raftq 0.1",
-        ),
+        (written([], ExportHeader(format=1)), "has format 1"),
     ],
 )
 def test_reader_explains_unreadable_file(data: bytes, says: str) -> None:

@@ -74,31 +74,20 @@ async def version_of(connection: Connection, schema: str) -> int:
     """Return the version of the schema, or 0 if it does not exist.
 
     Raises:
-        StartError: a development build has created the schema, or it is being restored.
+        StartError: the schema is being restored.
     """
-    # Builds before 0.1 numbered their versions differently, in the table ``migration``. An application can have a table
-    # of that name too, so raftq's function ``insert_bytes`` must exist as well.
     # ``pg_tables`` is current, whereas ``to_regclass`` can remember a miss from before a wait for the lock.
-    ((has_versions, is_development),) = await connection.fetch(
-        "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'schema_version'),"
-        " to_regclass($2) IS NOT NULL AND to_regproc($3) IS NOT NULL",
+    has_versions = await connection.fetchval(
+        "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')",
         schema,
-        f"{schema}.migration",
-        f"{schema}.insert_bytes",
     )
-    if has_versions:
-        sql = f"SELECT max(version) FROM {schema}.schema_version"  # noqa: S608 - validated name
-        version: int | None = await connection.fetchval(sql)
-        if version is None:
-            raise empty_table_error(schema, "schema_version")
-        return version
-    if is_development:
-        raise StartError(
-            f"the schema {schema} was created by a development build from before raftq 0.1, and this version cannot"
-            " use it: let that build finish the tasks that you need, then drop the schema or choose another one with"
-            " --postgres-schema, and run raftqd pg init"
-        )
-    return 0
+    if not has_versions:
+        return 0
+    sql = f"SELECT max(version) FROM {schema}.schema_version"  # noqa: S608 - validated name
+    version: int | None = await connection.fetchval(sql)
+    if version is None:
+        raise empty_table_error(schema, "schema_version")
+    return version
 
 
 async def check(connection: Connection, database: Database) -> None:

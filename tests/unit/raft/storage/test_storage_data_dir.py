@@ -168,13 +168,11 @@ def test_open_rejects_and_names_newer_format() -> None:
         DataDir.open(disk, DATA)
 
 
-def test_data_dir_open_refuses_a_directory_of_a_development_build() -> None:
+def test_data_dir_open_refuses_an_older_format_and_changes_nothing() -> None:
     disk = established()
     old = disk.content(DATA / IDENTITY_NAME).replace(b"format = 3", b"format = 1")
     disk.replace(DATA / IDENTITY_NAME, old)
-    with pytest.raises(
-        UnsupportedFormatError, match=r"development build.*delete the data directory"
-    ):
+    with pytest.raises(UnsupportedFormatError, match="has format 1, this node uses format 3"):
         DataDir.open(disk, DATA)
     assert disk.content(DATA / IDENTITY_NAME) == old
 

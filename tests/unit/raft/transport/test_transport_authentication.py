@@ -10,16 +10,14 @@ from tests.support.virtual.peer_nodes import SECRET, TrustAll
 from tests.support.virtual.raft_cluster import until
 
 from raftq_cluster.backends.raft.transport import outbound
-from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
+from raftq_cluster.backends.raft.transport.api import PeerRequestError
 from raftq_cluster.backends.raft.transport.authentication import FrameSigner, InvalidMacError
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
     PEER,
     Hello,
-    HelloRefused,
     pack,
-    read_hello_reply,
 )
 
 WAIT_S = 30.0
@@ -162,17 +160,11 @@ async def test_peer_network_refuses_a_member_without_a_secret_in_both_directions
 
 
 @pytest.mark.asyncio
-async def test_peer_network_refuses_a_development_build(nodes, monkeypatch):
+async def test_peer_network_refuses_an_older_protocol(nodes, monkeypatch):
     one, old = await nodes("n1"), await nodes("n2")
     monkeypatch.setattr(outbound, "MIN_PROTOCOL", 1)
     monkeypatch.setattr(outbound, "MAX_PROTOCOL", 1)
-    assert "n2 runs a development build from before raftq 0.1" in await is_refused(old, one)
-
-
-def test_read_answer_explains_the_refusal_of_a_development_build():
-    why = "node n1 speaks versions 2 to 2 of the peer protocol, this node 1 to 1"
-    with pytest.raises(PeerError, match="the other node runs a development build"):
-        read_hello_reply(pack(HelloRefused(why=why)))
+    assert "n2 speaks versions 1 to 1 of the peer protocol" in await is_refused(old, one)
 
 
 # --- certificates -------------------------------------------------------------------------------

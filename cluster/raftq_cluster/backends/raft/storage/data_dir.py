@@ -21,8 +21,6 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.files import Files, Lock, write_atomically
 
-# Builds before 0.1 wrote format 1. Their log formats have the same numbers as ours, but other rules.
-_DEVELOPMENT_FORMATS: Final = (1, 2)
 FORMAT: Final = 3
 """Format of the directory. Increment it when an older version could not read, or would misread, the new files."""
 IDENTITY_NAME: Final = "node.toml"
@@ -206,12 +204,6 @@ def _render(identity: NodeIdentity) -> bytes:
 def _check_format(data: bytes, path: Path) -> None:
     """Raise if the file has another format, or contains text that could take the TOML parser very long."""
     match = _FORMAT_LINE.search(data)
-    if match is not None and int(match[1]) in _DEVELOPMENT_FORMATS:
-        raise UnsupportedFormatError(
-            path,
-            "was written by a development build from before raftq 0.1, and this version cannot read it: let that build"
-            " finish the tasks that you need, then delete the data directory of every node and start again",
-        )
     if match is not None and int(match[1]) != FORMAT:
         raise UnsupportedFormatError(
             path, f"has format {int(match[1])}, this node uses format {FORMAT}"

@@ -21,13 +21,6 @@ from raftq_cluster.backends.raft.transport.api import (
 
 MIN_PROTOCOL: Final = 2
 MAX_PROTOCOL: Final = 2
-# Builds before 0.1 speak version 1. Their log formats have the same numbers as ours, but other rules.
-_DEVELOPMENT_PROTOCOL: Final = 1
-_DEVELOPMENT_REFUSAL: Final = "of the peer protocol, this node 1 to 1"  # how they refuse this node
-_DEVELOPMENT_ADVICE: Final = (
-    "runs a development build from before raftq 0.1, which cannot be in a cluster with this version:"
-    " install this version on it, and start it with an empty data directory"
-)
 PEER: Final = "peer"  # purpose: a member sends its Raft frames
 ASK: Final = "ask"  # purpose: one request and one response, see ``Network.ask``
 SHARD: Final = "shard"  # purpose: a node of another shard forwards client requests
@@ -134,8 +127,6 @@ def read_hello_reply(frame: bytes) -> HelloAccepted:
     if isinstance(response, HelloAccepted):
         return response
     reason = response.why[:_MAX_REASON_CHARACTERS]
-    if reason.endswith(_DEVELOPMENT_REFUSAL):
-        raise PeerError(f"the other node {_DEVELOPMENT_ADVICE}")
     if not response.is_final:
         raise PeerError(reason)
     raise RolledBackError(reason) if response.is_rolled_back else NodeRejectedError(reason)
@@ -147,8 +138,6 @@ def common_protocol(hello: Hello) -> int:
     Raises:
         PeerError: they have no version in common.
     """
-    if hello.max_protocol == _DEVELOPMENT_PROTOCOL:
-        raise PeerError(f"node {hello.node_id} {_DEVELOPMENT_ADVICE}")
     highest = min(hello.max_protocol, MAX_PROTOCOL)
     if highest < max(hello.min_protocol, MIN_PROTOCOL):
         raise PeerError(
