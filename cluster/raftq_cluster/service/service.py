@@ -188,7 +188,10 @@ class Service:
         """Start the backend, the collector of expired queues and the scheduler. Errors of the backend propagate."""
         self.register_callbacks()
         await self._backend.start()
-        self._loops = [asyncio.create_task(it.run()) for it in (self.collector, self.scheduler)]
+        self._loops = [
+            asyncio.create_task(self.collector.run(), name="queue collector"),
+            asyncio.create_task(self.scheduler.run(), name="scheduler"),
+        ]
 
     def register_callbacks(self) -> None:
         """Have the backend report the outcomes of waiting claims, events and outages. :meth:`start` calls this."""
@@ -215,7 +218,10 @@ class Service:
     async def stop(self) -> None:
         """Drain, then stop the backend. Idempotent."""
         self.drain()
-        if running := [task for task in self._loops if task.cancel()]:
+        running = [task for task in self._loops if not task.done()]
+        for task in running:
+            task.cancel()
+        if running:
             await asyncio.wait(running)
         await self._backend.stop()
         await self.shared.history.stop()

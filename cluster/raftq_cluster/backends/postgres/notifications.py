@@ -118,6 +118,10 @@ class InsertLimits(NamedTuple):
 class Reader(Protocol):
     """What this module needs from the node that reads the log."""
 
+    def applied(self) -> int:
+        """Return the index of the last applied entry."""
+        ...
+
     def oldest_needed_index(self) -> int:
         """Return the log index of the oldest state whose values the node may still read."""
         ...
@@ -176,7 +180,7 @@ class Peers:
             http=self.http,
             text=self.text,
             version=VERSION,
-            applied=self.hashes.own[-1].log_index,
+            applied=self._reader.applied(),
             reads_format=self._reads_format,
             workers=(),  # the service adds these and the warnings
             warnings=(),
@@ -285,7 +289,7 @@ class Peers:
         while True:
             await self._has_appended.wait()
             self._has_appended.clear()
-            index = str(self.hashes.own[-1].log_index)
+            index = str(self._reader.applied())
             if await self._try_fetch(self._notices, _NOTIFY, self._channel, index) is None:
                 self._has_appended.set()
                 await asyncio.sleep(HEARTBEAT_S)
@@ -313,5 +317,5 @@ class Peers:
     def _on_notification(self, payload: bytes) -> None:
         """Handle a notification. Its payload is a log index, or empty if an application has inserted tasks."""
         is_index = payload.isdigit() and len(payload) <= _MAX_INDEX_DIGITS
-        if not is_index or int(payload) > self.hashes.own[-1].log_index:
+        if not is_index or int(payload) > self._reader.applied():
             self._was_notified.set()

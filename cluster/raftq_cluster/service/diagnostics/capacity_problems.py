@@ -16,7 +16,6 @@ from raftq_cluster.core.outcomes import SpaceUse
 from raftq_cluster.core.queries import LargestUses
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.local_reads import read
-from raftq_cluster.service.diagnostics.node_problems import node_warning
 
 WARNING_PERCENT: Final = 80
 MAX_NAMED: Final = 3  # queues and namespaces in one problem
@@ -56,9 +55,13 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
 
 def _limit_problem(status: Status, limit: _Limit, uses: Sequence[SpaceUse]) -> Problem:
     is_refusing, node = status.capacity.lacks == limit.resource, limit.node
-    what = f"Tasks take {limit.percent} % of the {limit.resource} limit of {node} ({_size(limit.max_bytes)})"
-    why = f"{_named(uses)}{'' if is_refusing else 'At 100 %, new tasks are refused.'}".strip()
-    problem = node_warning(node, what, why, _advice(f"raise {limit.flag} on {node}", uses))
+    problem = Problem(
+        kind="node_warning",
+        what=f"Tasks take {limit.percent} % of the {limit.resource} limit of {node} ({_size(limit.max_bytes)})",
+        why=f"{_named(uses)}{'' if is_refusing else 'At 100 %, new tasks are refused.'}".strip(),
+        do=_advice(f"raise {limit.flag} on {node}", uses),
+        node=node,
+    )
     return _refusing(problem) if is_refusing else problem
 
 
@@ -71,9 +74,13 @@ def _key_problems(status: Status) -> Iterator[Problem]:
     capacity = status.capacity
     percent = 100 * capacity.key_bytes // capacity.max_key_bytes
     if percent >= WARNING_PERCENT:
-        what = f"Idempotency keys take {percent} % of their limit ({_size(capacity.max_key_bytes)})"
-        do = "send fewer and larger requests, or raise --max-stored-bytes"
-        problem = node_warning(status.node, what, "Each write keeps one for five minutes.", do)
+        problem = Problem(
+            kind="node_warning",
+            what=f"Idempotency keys take {percent} % of their limit ({_size(capacity.max_key_bytes)})",
+            why="Each write keeps one for five minutes.",
+            do="send fewer and larger requests, or raise --max-stored-bytes",
+            node=status.node,
+        )
         yield _refusing(problem) if capacity.lacks == "keys" else problem
 
 
@@ -95,18 +102,28 @@ def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iter
         # Tasks in flight can take the room of a disk that is not full yet.
         names = " and ".join(member.id for member in full) or status.capacity.disk_node
         disks = f"disks of {names} are" if len(full) > 1 else f"disk of {names} is"
-        why = f"{_named(uses)}Workers can still finish tasks, unless their results are large."
-        what, do = f"The {disks} nearly full", _advice(f"free disk space on {names}", uses)
-        since = min([_since(member, now_ms) for member in full], default=0)
-        yield _refusing(node_warning(status.capacity.disk_node, what, why, do, since))
+        problem = Problem(
+            kind="node_warning",
+            what=f"The {disks} nearly full",
+            why=f"{_named(uses)}Workers can still finish tasks, unless their results are large.",
+            do=_advice(f"free disk space on {names}", uses),
+            since=min([_since(member, now_ms) for member in full], default=0),
+            node=status.capacity.disk_node,
+        )
+        yield _refusing(problem)
         return
     for member in filling:
         how_full, effect = f"{_disk_percent(member)} %", "At 100 %, it has no room for new tasks."
         if member.is_full:
             how_full, effect = "nearly", f"{member.id} falls behind until it has space again."
-        what, why = f"The disk of {member.id} is {how_full} full", f"{_named(uses)}{effect}"
-        do = _advice(f"free disk space on {member.id}", uses)
-        yield node_warning(member.id, what, why, do, _since(member, now_ms))
+        yield Problem(
+            kind="node_warning",
+            what=f"The disk of {member.id} is {how_full} full",
+            why=f"{_named(uses)}{effect}",
+            do=_advice(f"free disk space on {member.id}", uses),
+            since=_since(member, now_ms),
+            node=member.id,
+        )
 
 
 def _since(member: MemberStatus, now_ms: int) -> int:

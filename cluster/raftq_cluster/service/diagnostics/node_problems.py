@@ -36,11 +36,6 @@ def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     yield from _warning_problems(view)
 
 
-def node_warning(node: str, what: str, why: str, do: str, since: int = 0) -> Problem:
-    """Return a warning about a node."""
-    return Problem(kind="node_warning", what=what, why=why, do=do, since=since, node=node)
-
-
 def _cluster_view(status: Status) -> Status:
     """Return the status with the leader that any node follows, and with members lost only if no node reaches them."""
     leaders = (
@@ -84,10 +79,13 @@ def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
             node=id_,
         )
     for one, other in sorted(sorted(link) for link in broken if view.leader not in link):
-        what = f"{one} and {other} cannot reach each other"
-        why = "They cannot vote for each other in an election."
-        do = f"check the network between {one} and {other}, and the logs of both"
-        yield node_warning(one, what, why, do)
+        yield Problem(
+            kind="node_warning",
+            what=f"{one} and {other} cannot reach each other",
+            why="They cannot vote for each other in an election.",
+            do=f"check the network between {one} and {other}, and the logs of both",
+            node=one,
+        )
 
 
 def _warning_problems(view: Status) -> Iterator[Problem]:
@@ -99,9 +97,13 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
                 if warning != member.outage:  # which is reported as such
                     nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
-        what = f"{warning[:1].upper()}{warning[1:]}"
-        why = f"On {', '.join(nodes)}." if len(view.members) > 1 else ""
-        yield node_warning(nodes[0], what, why, "")
+        yield Problem(
+            kind="node_warning",
+            what=f"{warning[:1].upper()}{warning[1:]}",
+            why=f"On {', '.join(nodes)}." if len(view.members) > 1 else "",
+            do="",
+            node=nodes[0],
+        )
 
 
 def _leader_problems(status: Status) -> Iterator[Problem]:
@@ -186,21 +188,31 @@ def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
         id_, offset_ms = member.id, member.clock_offset_ms
         since = 0 if member.disk_ms is None else now_ms - member.disk_ms
         if member.disk_stalled:
-            what = f"The disk of {id_} is stalled"
-            why = _fault_tolerance_text(status.members)
-            do = f"look for disk errors on the machine of {id_} (dmesg), or restart it"
-            yield node_warning(id_, what, why, do, since)
+            yield Problem(
+                kind="node_warning",
+                what=f"The disk of {id_} is stalled",
+                why=_fault_tolerance_text(status.members),
+                do=f"look for disk errors on the machine of {id_} (dmesg), or restart it",
+                since=since,
+                node=id_,
+            )
         if member.clock == "off" and offset_ms is not None:
             direction = "fast" if offset_ms > 0 else "slow"
-            what = f"The clock of {id_} is {format_duration(abs(offset_ms))} {direction}"
-            why = f"{id_} does not become the leader while another node can."
-            do = f"set the clock on the machine of {id_}"
-            yield node_warning(id_, what, why, do)
+            yield Problem(
+                kind="node_warning",
+                what=f"The clock of {id_} is {format_duration(abs(offset_ms))} {direction}",
+                why=f"{id_} does not become the leader while another node can.",
+                do=f"set the clock on the machine of {id_}",
+                node=id_,
+            )
     if any(member.clock == "split" for member in reachable):
-        what = "No majority of the nodes agrees on the time"
-        why = "Delayed tasks can start too early or too late."
-        do = "set the clocks on the machines of all nodes"
-        yield node_warning(status.leader, what, why, do)
+        yield Problem(
+            kind="node_warning",
+            what="No majority of the nodes agrees on the time",
+            why="Delayed tasks can start too early or too late.",
+            do="set the clocks on the machines of all nodes",
+            node=status.leader,
+        )
 
 
 def _advice_for_lost_node(member: MemberStatus, status: Status) -> str:
