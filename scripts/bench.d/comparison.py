@@ -66,15 +66,15 @@ def with_version(system: str, *command: str | Path) -> str:
     return f"{system} {versions[0]}"
 
 
-def python_with(name: str, packages: Sequence[str]) -> str:
-    """Return the Python of a separate environment with these packages, which is created at the first call."""
-    folder = Path(sys.prefix) / name
+def python_with(name: str) -> str:
+    """Return the Python of an environment that ``scripts/requirements`` locks. The first call creates it."""
+    folder, locked = Path(sys.prefix) / name, HERE.parent / "requirements" / f"{name}.txt"
     python, installed = str(folder / "bin" / "python"), folder / "packages"
-    if not installed.exists() or installed.read_text().split() != list(packages):
+    if not installed.exists() or installed.read_text() != locked.read_text():
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
-        pip = [python, "-m", "pip", "install", "--quiet", *packages]
+        pip = [python, "-m", "pip", "install", "--quiet", "-r", str(locked)]
         subprocess.run(pip, check=True, stdout=sys.stderr)
-        installed.write_text(" ".join(packages))
+        installed.write_text(locked.read_text())
     return python
 
 

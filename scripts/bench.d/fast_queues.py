@@ -12,13 +12,10 @@ import json
 import shutil
 import sys
 from functools import partial
-from importlib.metadata import version
 from typing import Final
 
 from comparison import RAFTQ, Quantity, compare, measure_library, python_with
 
-# With the same event loop as raftq, and with the fast parser for Redis's protocol.
-PACKAGES: Final = ("blitzq==1.1.0", "ardiq==1.2.0", "hiredis==3.5.0", f"uvloop=={version('uvloop')}")  # fmt: skip
 LIBRARIES: Final = ("blitzq 1.1", "ardiq 1.2")
 BATCHES: Final = 30  # of 1,000 jobs
 QUANTITIES: Final = {
@@ -32,7 +29,7 @@ QUANTITIES: Final = {
 
 def measure(scale: float, system: str) -> dict[Quantity, float]:
     library = system.split(maxsplit=1)[0]
-    python = sys.executable if system == RAFTQ else python_with("fast-peers", PACKAGES)
+    python = sys.executable if system == RAFTQ else python_with("fast-peers")
     batches = max(1, round(BATCHES * scale))
     measured = measure_library(library, python, "fast_queue_worker.py", batches)
     return {quantity: measured[key] for key, quantity in QUANTITIES.items()}

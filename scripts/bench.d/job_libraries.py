@@ -16,7 +16,6 @@ from typing import Final
 
 from comparison import RAFTQ, Quantity, compare, measure_library, python_with
 
-PACKAGES: Final = ("celery[redis]==5.7.0", "dramatiq[redis]==2.2.1", "taskiq==0.13.0", "taskiq-redis==1.2.4")  # fmt: skip
 # Some seconds of work for each library.
 RAFTQ_JOBS: Final = 100_000
 JOBS: Final = {"Dramatiq 2.2": 10_000, "Taskiq 0.13": 15_000, "Celery 5.7": 3_000}
@@ -29,7 +28,7 @@ LATENCY: Final = Quantity("enqueue one", "ms")
 
 def measure(scale: float, system: str) -> dict[Quantity, float]:
     """Measure once. raftq is compared with ``def`` jobs, which are its slower ones."""
-    python = sys.executable if system == RAFTQ else python_with("job-peers", PACKAGES)
+    python = sys.executable if system == RAFTQ else python_with("job-peers")
     jobs = round(JOBS.get(system, RAFTQ_JOBS) * scale)
     run = partial(measure_library, interpreter=python, program="job_worker.py", size=jobs)
     name = system.split(maxsplit=1)[0]

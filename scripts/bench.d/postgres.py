@@ -23,6 +23,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from comparison import python_with
 from tests.support.postgres.server import PostgresServer
 from tests.support.processes.node import NodeProcess, run_raftqd
 
@@ -31,9 +32,7 @@ from bench_table.earlier import unpacked
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}
 PEERS = {"pgqueuer": 5_000, "procrastinate": 2_000}  # jobs: some seconds each
-PACKAGES = ("pgqueuer>=1.6", "procrastinate>=3.10", "asyncpg", "psycopg[binary,pool]")
 HERE = Path(__file__).resolve().parent
-ENVIRONMENT = ROOT / ".venv" / "postgres-peers"
 PEER_S = 300.0
 MIN_RATIO = 0.9
 
@@ -95,7 +94,7 @@ def compare(server: PostgresServer, given: argparse.Namespace) -> int:
 
 
 def peer_figure(server: PostgresServer, name: str, own: float) -> dict[str, Any]:
-    python = str(ENVIRONMENT / "bin" / "python")
+    python = python_with("postgres-peers")
     if name == "pgqueuer":
         run(python, "-m", "pgqueuer", "--pg-dsn", server.dsn, "install")
     said = run(python, str(HERE / "postgres_library.py"), name, server.dsn, str(PEERS[name]))
@@ -107,12 +106,6 @@ def peer_figure(server: PostgresServer, name: str, own: float) -> dict[str, Any]
         "better": "higher",
         "note": f"raftq does {own / rate:.1f} times as many",
     }
-
-
-def make_environment() -> None:
-    if not (ENVIRONMENT / "bin" / "procrastinate").exists():
-        run(sys.executable, "-m", "venv", "--clear", str(ENVIRONMENT))
-        run(str(ENVIRONMENT / "bin" / "python"), "-m", "pip", "install", "--quiet", *PACKAGES)
 
 
 def main() -> None:
@@ -131,7 +124,6 @@ def main() -> None:
             raise SystemExit(compare(server, given))
         figures = own_figures(server, given.in_flight, given.seconds)
         if not given.no_peers:
-            make_environment()
             figures += [peer_figure(server, name, figures[0]["value"]) for name in PEERS]
     finally:
         server.remove()

@@ -16,7 +16,6 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -34,14 +33,6 @@ from raftq.testing import InMemoryApp
 from raftq.wire.formats import encode
 
 HERE = Path(__file__).resolve().parent
-PACKAGES = (
-    "dbos==3.9.0",
-    "restate-sdk==1.2.0",
-    "granian==2.8.10",
-    "aiohttp",
-    "uvloop",
-    f"pydantic=={version('pydantic')}",
-)
 RESTATE = "@restatedev/restate-server@1.7.12"
 RESTATE_FOLDER = Path(sys.prefix) / "restate"
 QUANTITIES = (  # in the order in which ``workflow_library.py`` prints them
@@ -113,7 +104,7 @@ PEERS = {"DBOS 3.9": postgres, "Restate 1.7": restate}
 
 def measure(library: str, seconds: float) -> dict[Quantity, float]:
     """Measure a library once, while only its own server runs."""
-    python = python_with("workflow-peers", PACKAGES) if library in PEERS else sys.executable
+    python = python_with("workflow-peers") if library in PEERS else sys.executable
     with (
         tempfile.TemporaryDirectory(prefix="raftq-bench-") as name,
         PEERS.get(library, node)(Path(name)) as addresses,

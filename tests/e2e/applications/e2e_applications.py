@@ -16,9 +16,6 @@ from tests.support.processes.node import REPOSITORY
 import raftq
 from free_ports import free_ports
 
-# Airflow's worker cannot be imported with Celery 5.7.0.
-AIRFLOW = ("apache-airflow==3.3.2", "apache-airflow-providers-celery==3.26.0", "celery==5.6.3")
-WAGTAIL = ("wagtail==8.1.1", "django==6.1.4")
 PATIENCE_S = 600
 PAGES = 20
 
@@ -82,12 +79,13 @@ print([Page.objects.search(word).count() for word in ("published", "draft", "aba
 class Application:
     """A virtual environment with raftq and an application. Its programs run in ``folder``, and log there."""
 
-    def __init__(self, folder: Path, packages: tuple[str, ...], settings: dict[str, str]) -> None:
+    def __init__(self, folder: Path, name: str, settings: dict[str, str]) -> None:
         self._folder = folder
         self.env = os.environ | settings | {"PATH": f"{folder}/.venv/bin:{os.environ['PATH']}"}
+        lock = f"{REPOSITORY}/scripts/requirements/{name}.txt"
         uv = os.environ["UV"]
         self.run(uv, "venv", "--python=3.12")
-        self.run(uv, "pip", "install", "--python=.venv", "-e", f"{REPOSITORY}[celery]", *packages)
+        self.run(uv, "pip", "install", "--python=.venv", "-e", f"{REPOSITORY}[celery]", "-r", lock)
 
     def run(self, *command: str) -> str:
         ran = subprocess.run(
@@ -140,7 +138,7 @@ def test_airflow_runs_each_task_of_a_dag_once(cluster: ClusterProcess, tmp_path:
         "AIRFLOW__CELERY__RESULT_BACKEND": cluster.text_url(),
         "AIRFLOW__CELERY__OPERATION_TIMEOUT": "15",  # the default of 1 s is shorter than a failover
     }
-    airflow = Application(tmp_path, AIRFLOW, settings)
+    airflow = Application(tmp_path, "airflow", settings)
     (tmp_path / "dags").mkdir()
     (tmp_path / "dags/squares.py").write_text(DAG)
     for command in ("db migrate", "dags reserialize", "dags trigger squares"):
@@ -168,7 +166,7 @@ def test_airflow_runs_each_task_of_a_dag_once(cluster: ClusterProcess, tmp_path:
 
 
 def test_wagtail_indexes_the_committed_titles(cluster: ClusterProcess, tmp_path: Path) -> None:
-    wagtail = Application(tmp_path, WAGTAIL, {"RAFTQ_URL": cluster.text_url()})
+    wagtail = Application(tmp_path, "wagtail", {"RAFTQ_URL": cluster.text_url()})
     wagtail.run("wagtail", "start", "blog", ".")
     with (tmp_path / "blog/settings/base.py").open("a") as settings:
         settings.write(SETTINGS)
