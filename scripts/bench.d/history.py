@@ -66,9 +66,8 @@ async def run_tasks(url: str, pid: int, count: int) -> tuple[list[str], float]:
             await client.modify(deletes=tasks)
             ids.append(tasks[0].id)
             peak_mb = max(peak_mb, memory_mb(pid))
-            if (
-                start % (10 * BATCH) == 0
-            ):  # a search waits for the writer, which a flood would outrun
+            # A search waits for the writer, which a flood would outrun.
+            if start % (10 * BATCH) == 0:
                 await client.search_history(queue, limit=1)
     return ids, peak_mb
 

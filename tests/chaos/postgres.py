@@ -40,9 +40,8 @@ from tests.workloads.text import V1Text
 
 RECOVERY_S: Final = 90.0  # from the end of a fault until the standby streams and every node writes
 PROMOTION_S: Final = 10.0  # from a promotion until every node writes
-_TERMINATE_S: Final = (
-    2.0  # no node can commit meanwhile, so it must end before an enqueue times out
-)
+# No node can commit meanwhile, so it must end before an enqueue times out.
+_TERMINATE_S: Final = 2.0
 # The faults that an application must not notice. During the others, calls may fail until every node writes again.
 HIDDEN: Final = frozenset(
     {"cut_connections", "terminate", "restart_pooler", "isolate_node", "kill_node"}

@@ -268,9 +268,8 @@ def _undos(events: Events, evidence: Counter[str]) -> Iterator[str]:
 def _updates(events: Events, evidence: Counter[str]) -> Iterator[str]:
     for it in events[Updated]:
         evidence["updates"] += len(it.replies)
-        if (
-            not it.replies == it.retried == sorted(it.applied)
-        ):  # each begins with the digit of its request
+        # Each begins with the digit of its request.
+        if not it.replies == it.retried == sorted(it.applied):
             yield f"wrong update: {it.item} has replied {it.replies}, then {it.retried}, and applied {it.applied}"
 
 

@@ -197,9 +197,8 @@ class Interpreter:
         result = await getattr(self, "_step" if node.kind in WORK else f"_{node.kind}")(node)
         now = asyncio.get_running_loop().time()
         self.trace.append([node.label, round((now - self._began) * 1_000)])
-        while (
-            self._requests and node.label % 3
-        ):  # so an answer comes at once, from another task, or never
+        # So an answer comes at once, from another task, or never.
+        while self._requests and node.label % 3:
             self._answer(self._requests.pop(), node.label)
         return result
 

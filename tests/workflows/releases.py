@@ -26,9 +26,8 @@ TIMERS: Final = ("sleep", "signal", "approval", "wait_for", "timeout")
 # An exception may not leave these nodes, whose next part can look just like the one that has raised.
 HANDLERS: Final = ("finally", "gather", "group")
 MAP_ITEMS: Final = 4
-SIGNAL_INTERVAL_S: Final = (
-    80  # then each waiting workflow gets its signal, because it may have no timeout
-)
+# Then each waiting workflow gets its signal, because it may have no timeout.
+SIGNAL_INTERVAL_S: Final = 80
 
 
 class Release(NamedTuple):
@@ -36,9 +35,8 @@ class Release(NamedTuple):
     has_timeouts: bool  # for the first signal and the approval
     concurrency: int
     has_patches: bool = False
-    has_edits: bool = (
-        False  # whether it takes the paths of the patches without calling ``flow.patched``
-    )
+    # Whether it takes the paths of the patches without calling ``flow.patched``.
+    has_edits: bool = False
     patch: str = ""  # the name of all patches; by default, each has its own
     typo: int = 0  # the label of the node that raises AttributeError
 

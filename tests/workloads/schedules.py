@@ -29,9 +29,8 @@ from tests.workloads.speaking import InvalidRequestError, Speaker, Told
 RECOVERY_S: Final = 60.0
 _MAX_LISTING: Final = 10_000
 _PAUSE_S: Final = 0.2
-_REPEAT_SHARE: Final = (
-    0.25  # of calls before which an answered one is sent again, which must do nothing
-)
+# Of calls before which an answered one is sent again, which must do nothing.
+_REPEAT_SHARE: Final = 0.25
 _VERBS: Final = {"set": 7, "pause": 3, "resume": 5, "trigger": 2, "delete": 1, "get": 2}  # weights
 
 _STEADY: Final = (

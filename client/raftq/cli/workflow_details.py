@@ -79,9 +79,8 @@ def _state_text(step: "TimelineStep") -> str:
         return "expired" if step.state == "done" else "not reached"
     if step.ended:
         took = format_duration(max(0, step.ended - (step.began or step.started)))
-        is_enqueued = (
-            step.kind == "enqueue" and step.state == "done"
-        )  # the job's outcome is not recorded
+        # The job's outcome is not recorded.
+        is_enqueued = step.kind == "enqueue" and step.state == "done"
         return "enqueued" if is_enqueued else f"{step.state} after {took}{queued}"
     if step.kind == "timer":
         return f"until {local_clock(step.arguments)}"

@@ -164,9 +164,8 @@ class _Unsent:
         self._client = client
         self._requests = [prepared[at : at + MAX_JOBS] for at in range(0, len(prepared), MAX_JOBS)]
         self._idempotency_key = ""  # for the next request; set after an unknown outcome
-        self._was_partly_enqueued = (
-            False  # whether an earlier ``send`` has raised PartialEnqueueError
-        )
+        # Whether an earlier ``send`` has raised PartialEnqueueError.
+        self._was_partly_enqueued = False
 
     @property
     def jobs(self) -> list[Job[Any]]:

@@ -80,9 +80,8 @@ T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
-MAX_ENQUEUED_IDS: Final = (
-    10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
-)
+# How many enqueued jobs a run remembers, so that it cannot wait for them.
+MAX_ENQUEUED_IDS: Final = 10_000
 _SCHEDULE_OPTIONS: Final = {"key", "group", "priority", "keep_ms", "expires_ms", "history"}
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 

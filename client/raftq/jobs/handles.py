@@ -76,9 +76,8 @@ S = TypeVar("S", bound="Job[Any]")
 R_co = TypeVar("R_co", covariant=True)
 
 WAIT_S: Final = 20  # how long one request waits for a job to change
-FIRST_READ_S: Final = (
-    1.0  # the minimum timeout for the first read of ``result``, so that timeout=0 works
-)
+# The minimum timeout for the first read of ``result``, so that timeout=0 works.
+FIRST_READ_S: Final = 1.0
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
 # If a key looks like an id, someone has probably written job(ID) for job(id=ID).
 _KEY_LIKE_AN_ID: Final = re.compile(r"[0-9a-f]{20}")

@@ -14,12 +14,10 @@ from raftq.model.tasks import Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.exceptions import IncompatibleCode, NoCompatibleCode, Reject
 
-MAX_INCOMPATIBLE_MS: Final = (
-    3_600_000  # how long a job may stay incompatible; a deploy is over by then
-)
-INCOMPATIBLE_PAUSE_MS: Final = (
-    1_000  # the first retry delay; later ones equal the time spent incompatible
-)
+# How long a job may stay incompatible; a deploy is over by then.
+MAX_INCOMPATIBLE_MS: Final = 3_600_000
+# The first retry delay; later ones equal the time spent incompatible.
+INCOMPATIBLE_PAUSE_MS: Final = 1_000
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
 
 

@@ -20,9 +20,8 @@ from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
 RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage
-_POSITIONS: Final = (
-    2**36
-)  # of one stream; with 16 bits above them, a cursor stays exact in JavaScript
+# Of one stream; with 16 bits above them, a cursor stays exact in JavaScript.
+_POSITIONS: Final = 2**36
 
 
 def encode_chunk(chunk: object) -> Raw:

@@ -23,9 +23,8 @@ from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rates import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
-PAUSE_S: Final = (
-    0.001  # between two checks of the queues, except after the first, when most jobs end at once
-)
+# Between two checks of the queues, except after the first, when most jobs end at once.
+PAUSE_S: Final = 0.001
 LOOP_TURNS_PER_CHECK: Final = 40  # most jobs have ended by then
 # Limits the wait for a job's result outside of advance(), in real time, because no job runs then.
 IDLE_TIMEOUT_S: Final = 1.0

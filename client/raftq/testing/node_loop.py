@@ -55,9 +55,8 @@ class NodeTask(asyncio.Future[T]):
             if awaited is None:  # a bare yield, as in asyncio.sleep(0)
                 self._loop.call_soon(self._step)
             else:
-                awaited._asyncio_future_blocking = (
-                    False  # as asyncio.Task does, so that others can await it
-                )
+                # As asyncio.Task does, so that others can await it.
+                awaited._asyncio_future_blocking = False
                 self._awaited = awaited
                 awaited.add_done_callback(self._step)
 

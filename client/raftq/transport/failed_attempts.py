@@ -50,9 +50,8 @@ class FailedAttempts:
         self.node_refusals = 0  # errors that may concern only one node (is_node_specific)
         self._latest_errors: dict[int, RaftqError] = {}  # by the node's position in the URL
         self.was_never_sent = True  # whether no attempt of this call has reached a node
-        self.first_node: Node | None = (
-            None  # the first that got the key; retries stay in its cluster
-        )
+        # The first that got the key; retries stay in its cluster.
+        self.first_node: Node | None = None
 
         # For the final error.
         self._maybe_applied = False  # whether an attempt with this key may have been applied

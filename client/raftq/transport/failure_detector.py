@@ -18,9 +18,8 @@ QUIET_S: Final = 0.5
 PONG_S: Final = 1.0
 LARGE_QUIET_S: Final = 5.0  # both times for a large request, which is expensive to repeat
 MAX_FACTOR: Final = 8.0
-CALM_S: Final = (
-    2.0  # a prompt answer this long after the last failure or late answer ends the long timeouts
-)
+# A prompt answer this long after the last failure or late answer ends the long timeouts.
+CALM_S: Final = 2.0
 RESET_S: Final = 5.0  # times the factor: after so long without a failure, they end anyway
 
 

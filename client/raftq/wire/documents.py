@@ -136,9 +136,8 @@ class Task(TopLevelReply, kw_only=True):
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``; missing for a plain task
     parent: str | UnsetType = UNSET  # the workflow that has started the task
     suspended: bool | UnsetType = UNSET  # an inbox message makes the task ready before ``at``
-    batch: int | UnsetType = (
-        UNSET  # the same number for the tasks of a queue that were claimed as a batch
-    )
+    # The same number for the tasks of a queue that were claimed as a batch.
+    batch: int | UnsetType = UNSET
     max_batch: int | UnsetType = UNSET  # the size of the largest batch that the task may join
     schedule: str | UnsetType = UNSET  # of a run: the key of its schedule; "" for the one in code
     scheduled_at: int | UnsetType = UNSET  # of a run: when it was due, or was triggered

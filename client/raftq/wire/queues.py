@@ -68,9 +68,8 @@ class Queue(TopLevelReply, kw_only=True):
     pool: str | UnsetType = UNSET  # the worker pool of ``function``, unless it is the default one
     # What ``max_running`` limits: the claimed tasks or batches, and the workflows that have started. Default: ``claimed``.
     running: int | UnsetType = UNSET
-    woken: int | UnsetType = (
-        UNSET  # the ready tasks that are such workflows; no limit applies to them
-    )
+    # The ready tasks that are such workflows; no limit applies to them.
+    woken: int | UnsetType = UNSET
 
 
 class QueuesTotal(TopLevelReply, kw_only=True):

@@ -8,9 +8,8 @@ from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, W
 from raftq.wire.open_sets import Open
 from raftq.wire.task_logs import EndState
 
-EVENT_BYTES: Final = (
-    33  # what an event counts toward ``MAX_STREAM_BYTES``, beside its value and its step
-)
+# What an event counts toward ``MAX_STREAM_BYTES``, beside its value and its step.
+EVENT_BYTES: Final = 33
 
 EventType = Literal["chunk", "retry", "discard", "truncated", "end"]
 

@@ -32,9 +32,8 @@ from raftq.worker.exceptions import Reject, Snooze
 BATCH_INTERVAL_S: Final = 0.05
 MAX_BATCH_CHUNKS: Final = 500
 MAX_BATCH_BYTES: Final = 256 * 1024  # and one more chunk
-FULL_STORE_WAIT_S: Final = (
-    10.0  # for room; then the attempt is given up, without counting a failure
-)
+# For room; then the attempt is given up, without counting a failure.
+FULL_STORE_WAIT_S: Final = 10.0
 FULL_STORE_PAUSE: Final = "1m"  # before the next attempt
 
 # ``Committer.submit_waiting``

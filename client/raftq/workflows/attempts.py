@@ -46,9 +46,8 @@ from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
 MAX_RETRY_ERROR_CHARS: Final = 300  # the journal keeps so much of an error that is retried
-CANCELLED_PAUSE: Final = (
-    "1m"  # before a step that ``emit`` has stopped runs again, if it is shielded
-)
+# Before a step that ``emit`` has stopped runs again, if it is shielded.
+CANCELLED_PAUSE: Final = "1m"
 
 
 class StepCall(NamedTuple):

@@ -33,9 +33,8 @@ from raftq.workflows.machine import WorkflowMachine
 
 REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
-DEADLOCK_PAUSE_MS: Final = (
-    60_000  # before a replay finds out whether the code or a lock has changed
-)
+# Before a replay finds out whether the code or a lock has changed.
+DEADLOCK_PAUSE_MS: Final = 60_000
 DEADLOCKED: Final = (
     "the workflow is deadlocked: it waits for no step, child, timer or signal,"
     " but for something else, such as a lock that other workflows share"

@@ -14,9 +14,8 @@ from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # Of unread signals. A restart carries them in one request, so these must stay well below that request's limit.
 MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4  # once all have ``MAX_UNREAD_BYTES``
-MAX_BYTES_OF_ANY_NAMES: Final = (
-    2 * wire.MAX_UNREAD_BYTES
-)  # then the body must have asked for a name
+# Then the body must have asked for a name.
+MAX_BYTES_OF_ANY_NAMES: Final = 2 * wire.MAX_UNREAD_BYTES
 
 
 def _size_of(signal: wire.Signal) -> int:

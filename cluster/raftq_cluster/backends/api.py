@@ -54,9 +54,8 @@ class TaskPage(NamedTuple):
     # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor of another backend restarts the listing.
     cursor: str
     after: str = ""  # not a position: if set, list the tasks that wait for the task with this id
-    filter: TaskFilter = (
-        NO_FILTER  # the listing may miss a task that only begins to match meanwhile
-    )
+    # The listing may miss a task that only begins to match meanwhile.
+    filter: TaskFilter = NO_FILTER
     # Without a queue: the patterns of the queues whose tasks are listed. Other tasks do not affect where a page ends.
     readable: tuple[str, ...] = ("*",)
 
@@ -185,9 +184,8 @@ class MemberStatus(NamedTuple):
 class Capacity(NamedTuple):
     """How close the cluster is to refusing new tasks, as this node's admission sees it."""
 
-    lacks: str = (
-        ""  # why they are refused: "memory", "keys", "database" or "disk"; "" if they are not
-    )
+    # Why they are refused: "memory", "keys", "database" or "disk"; "" if they are not.
+    lacks: str = ""
     memory_bytes: int = 0
     max_memory: NodeLimit = NO_LIMIT  # the lowest limit of all replicas
     key_bytes: int = 0
@@ -223,9 +221,8 @@ class Status:
         str, ...
     ] = ()  # ids of the tasks whose values or logs this node cannot read
     repaired_values: int = 0  # damaged values that this node has replaced since it started
-    is_crowded: bool = (
-        False  # over half of a port's connections are in use; set by ``Service.cluster``
-    )
+    # Over half of a port's connections are in use; set by ``Service.cluster``.
+    is_crowded: bool = False
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
     capacity: Capacity = Capacity()  # noqa: RUF009 - an immutable tuple; set by ``Service.cluster``

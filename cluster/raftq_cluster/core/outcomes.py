@@ -427,16 +427,14 @@ class GroupStats(NamedTuple):
     name: str
     ready: int = 0
     running: int = 0  # the held tasks and the started workflows
-    retrying: int = (
-        0  # the tasks that are delayed after a claim; in strict order, they hold it back
-    )
+    # The tasks that are delayed after a claim; in strict order, they hold it back.
+    retrying: int = 0
     oldest_ready_at: int | None = None
     next_claim_at: int = 0  # from when its rate allows the next claim; can be in the past
     pause: Pause | None = None
     plan: Plan | None = None
-    woken: int = (
-        0  # the started workflows that are ready; both ``ready`` and ``running`` include them
-    )
+    # The started workflows that are ready; both ``ready`` and ``running`` include them.
+    woken: int = 0
 
 
 class QueueTotals(NamedTuple):

@@ -35,9 +35,8 @@ class Stored:
 
     def __init__(self, packed: int, start: bytes = b"") -> None:
         self.start = start  # see ``start_of``; only listings use it
-        self.packed = (
-            packed  # a ``ValueLocation`` as one integer, which needs a third of the memory
-        )
+        # A ``ValueLocation`` as one integer, which needs a third of the memory.
+        self.packed = packed
 
     @classmethod
     def at(cls, file: int, offset: int, crc: int, size: int, start: bytes = b"") -> "Stored":

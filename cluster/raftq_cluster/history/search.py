@@ -23,9 +23,8 @@ MAX_EXAMINED_ROWS: Final = 5_000  # by one statement
 SEARCH_S: Final = 0.5  # after this time, a search returns what it has found, and a cursor
 # A page, and the rows that one statement examines, end with the row that reaches this size. A row can have megabytes.
 MAX_PAGE_CHARS: Final = 2 * 2**20
-_SMALL_ROW_CHARS: Final = (
-    2_000  # a search only counts such rows, because adding up sizes costs more than testing them
-)
+# A search only counts such rows, because adding up sizes costs more than testing them.
+_SMALL_ROW_CHARS: Final = 2_000
 # ``LIKE`` takes time in proportion to the product of both lengths. So it gets only this much of each end of a text.
 _LIKE_CHARS: Final = 12
 ROW_CHARS: Final = (

@@ -31,9 +31,8 @@ EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of w
 MAX_CLAIMS: Final = 8  # claims remembered for each worker; a Celery worker has several at once
 # Queue names in the list of workers, which is sent to the other nodes every second. Equal sets of queues count once.
 MAX_NAMES: Final = 5_000
-WARNING_MS: Final = (
-    60_000  # how long the warning lasts; a missing worker claims again within this time
-)
+# How long the warning lasts; a missing worker claims again within this time.
+WARNING_MS: Final = 60_000
 
 
 class Wait:

@@ -29,9 +29,8 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.service import Service
 from raftq_cluster.shards.router import Router
 
-ROUND_S: Final = (
-    0.25  # the longest pause between two rounds, and the backoff before a part is sent again
-)
+# The longest pause between two rounds, and the backoff before a part is sent again.
+ROUND_S: Final = 0.25
 SLICE_S: Final = 0.003  # how long the search for the records of a prefix may block the event loop
 ORPHAN_CHECK_S: Final = 60.0  # between two searches for orphaned data
 MAX_NAMES: Final = 10_000  # the most queues, and the most namespaces, that one search reads

@@ -166,9 +166,8 @@ class ShardServer:
             self._service.submit(operations, sink)
         else:
             (claim,) = operations
-            wait_ms, tenant, only_watches = (
-                wait  # ``tenant`` names the token whose waits are limited
-            )
+            # ``tenant`` names the token whose waits are limited.
+            wait_ms, tenant, only_watches = wait
             running = self._running[connection]
             # ``claim`` may call ``sink`` before it returns. The request has then ended, and this entry is gone.
             running[number] = noop_cancel

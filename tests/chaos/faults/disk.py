@@ -14,9 +14,8 @@ _HANGS_S: Final = 12.0  # longer than the outage that ``--alone`` tolerates
 _SLOW_SYNCS: Final = 10
 _FREE_S: Final = 0.06  # between two of them: long enough for the node to notice
 _SLOW_SYNC_S: Final = 0.7  # two of them, which an election needs, exceed the election timeout
-_SLOW_FAILOVER_S: Final = (
-    20.0  # longer than ``rounds.SLOW_AWAY_S``, so that a failed failover shows
-)
+# Longer than ``rounds.SLOW_AWAY_S``, so that a failed failover shows.
+_SLOW_FAILOVER_S: Final = 20.0
 
 
 async def disk_full(context: FaultContext, chance: Random) -> None:

@@ -86,9 +86,8 @@ def unknown_words(line: str) -> list[str]:
         if (child := command.get_command(click.Context(command), args[0])) is None:
             break
         command, args = child, args[1:]
-    if (
-        command is root
-    ):  # without an option or an argument, it is prose, such as "raftq needs no tables"
+    # Without an option or an argument, it is prose, such as "raftq needs no tables".
+    if command is root:
         return args[:1] if re.match(r"raftq [a-z-]+ (--|[A-Z])", line) else []
     if command.context_settings.get("ignore_unknown_options"):  # it passes them on
         return []

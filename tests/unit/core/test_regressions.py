@@ -176,9 +176,8 @@ def test_import_unblocks_a_task_whose_dependency_is_not_in_the_file() -> None:
     part = [(snapshot.QUEUE, "/q", 1, False), (snapshot.WAITING, 2, source.task("second"))]
     table.do(op.Import(op.IMPORT, "begin", "file", 2))
     table.do(op.Import(op.IMPORT, "part", "file", 0, part))
-    assert (
-        table.machine.next_due_ms() is None
-    )  # no entry would make a task arrive during the import
+    # No entry would make a task arrive during the import.
+    assert table.machine.next_due_ms() is None
     table.do(op.Import(op.IMPORT, "end", "file", 1))
     assert table.claim_one("/q").id == "second"
 

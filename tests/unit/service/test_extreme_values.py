@@ -278,9 +278,8 @@ async def run_batch(name: str, cases: list[tuple[Path, bytes]]) -> set[Path]:
                 "changes": [{"id": "shopa", "version": 1, "queue": "/shop/a", "err": "E"}],
             },
         )
-        if (
-            name in VERBS
-        ):  # before any write, because after a deletion new tasks can start at a higher version
+        # Before any write, because after a deletion new tasks can start at a higher version.
+        if name in VERBS:
             for number in range(len(cases)):
                 await prepare(blog, names_of("blog", f"{number:05}"), {})
         accepted = {

@@ -101,9 +101,8 @@ def command(
                 for event in client.task_events(id_).events:
                     echo(event_text(event, for_people=printer.is_table))
             return
-        is_details = (
-            printer.fmt == "table" and not printer.columns
-        )  # -o wide and --columns give rows
+        # -o wide and --columns give rows.
+        is_details = printer.fmt == "table" and not printer.columns
         # The details need the whole value, because a job's result and progress are part of it.
         is_preview = printer.is_table and not (is_details or value_only)
         max_bytes = LARGE_BYTES if is_preview else ANY_VALUE_BYTES

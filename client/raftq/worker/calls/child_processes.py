@@ -10,9 +10,8 @@ from typing import Final
 from raftq.platforms import parents
 
 TERM_S: Final = 3.0  # between SIGTERM and SIGKILL
-_KILL_S: Final = (
-    0.5  # how long to wait after SIGKILL, which a process in a system call may not obey at once
-)
+# How long to wait after SIGKILL, which a process in a system call may not obey at once.
+_KILL_S: Final = 0.5
 _POLL_S: Final = 0.02
 
 

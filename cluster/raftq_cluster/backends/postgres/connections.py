@@ -19,9 +19,8 @@ STATEMENT_S: Final = 7.0
 # The server ends a statement after this part of the node's timeout. A server process that waits does not notice a closed
 # socket, so each retry would otherwise leave one behind. This never cancels a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
-WAIT_S: Final = (
-    5.0  # for the other addresses after one has passed, because they may have a newer epoch
-)
+# For the other addresses after one has passed, because they may have a newer epoch.
+WAIT_S: Final = 5.0
 RETRY_S: Final = 0.5  # between attempts at an address that refuses, while another is silent
 SCHEMA: Final = "raftq"
 # Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
@@ -97,9 +96,8 @@ class Rank(NamedTuple):
     """How new the log of a server is. A greater one is newer."""
 
     epoch: int = 0  # of the last entry; 0 if there is none
-    is_promoted: bool = (
-        False  # another server wrote that entry, so this one will begin a higher epoch
-    )
+    # Another server wrote that entry, so this one will begin a higher epoch.
+    is_promoted: bool = False
 
 
 class Host(NamedTuple):

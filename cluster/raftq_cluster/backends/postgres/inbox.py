@@ -32,9 +32,8 @@ MAX_SCAN_MS: Final = 100  # a batch also ends after this time, even if it is emp
 # The interval of passes if nothing is inserted. A pass makes later checks skip the rows of open transactions.
 PASS_S: Final = 1.0
 SWEEP_S: Final = 5.0  # the interval of sweeps
-_SWEEP_COST_FACTOR: Final = (
-    10  # reads that yield no task delay the next sweep by ten times their duration
-)
+# Reads that yield no task delay the next sweep by ten times their duration.
+_SWEEP_COST_FACTOR: Final = 10
 _HIGHEST_KEY: Final = b"\xff" * 16
 _LENGTH: Final = Struct(">I")  # precedes each segment in an entry of tasks
 

@@ -40,9 +40,8 @@ MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this lo
 # Notifications and heartbeats may be lost, so their commits need not wait for a disk or a standby.
 _NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
 _NOTIFY: Final = f"SELECT {_NO_WAIT}, pg_notify($1, $2)"
-_MAX_INDEX_DIGITS: Final = (
-    19  # any role can send a notification, and ``int`` raises for a very long one
-)
+# Any role can send a notification, and ``int`` raises for a very long one.
+_MAX_INDEX_DIGITS: Final = 19
 # Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Peer.
 _UPDATE_MEMBERS: Final = """
 WITH gone AS (

@@ -18,9 +18,8 @@ from raftq_cluster.config import StartError
 # How long a node waits for the other hosts after one has passed. A node that has seen no epoch yet waits longer.
 RECONNECT_WAIT_S: Final = 0.5
 WATCH_S: Final = 3.0  # the interval at which a node asks the hosts that it does not use
-RESTORE_RETRY_S: Final = (
-    1.0  # the interval at which a starting node asks whether a restore has finished
-)
+# The interval at which a starting node asks whether a restore has finished.
+RESTORE_RETRY_S: Final = 1.0
 _UNFINISHED_RESTORE: Final = "RQ006"  # SQLSTATE
 _CHECK: Final = """
 SELECT {schema}.check_server(l.server, l.epoch, $1), (SELECT cluster_id FROM {schema}.store),

@@ -182,9 +182,8 @@ class Pipeline:
         self._timer = RoundTimer(asyncio.get_running_loop(), callback)
         self._appended_s = -inf
         self._advanced_s = -inf  # the last commit, or the last append with nothing in flight
-        self._blocked_since_s = (
-            inf  # since when proposals, appended or not, follow an uncommitted entry
-        )
+        # Since when proposals, appended or not, follow an uncommitted entry.
+        self._blocked_since_s = inf
         self._has_stalled = False
 
     def keep_waiting(self, in_flight: int, *, is_syncing: bool) -> bool:

@@ -41,9 +41,8 @@ Holder: TypeAlias = Task | Chunk | SideValue
 """What has a value that can be on disk. Each has an ``id`` and a ``value``."""
 
 NEVER: Final = 2**40  # a size that no value has
-OFFER_BYTES: Final = (
-    64  # counted for each value in addition to its length, so that their number is limited too
-)
+# Counted for each value in addition to its length, so that their number is limited too.
+OFFER_BYTES: Final = 64
 
 
 class OfferedValues:

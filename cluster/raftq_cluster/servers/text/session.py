@@ -68,9 +68,8 @@ class Session:
         self._authenticator = authenticator
         self._control = AdmissionControl(authenticator)
         self._service = authenticator.without_token
-        self._token_session: TokenSession | None = (
-            None  # None until the client has sent a valid token
-        )
+        # None until the client has sent a valid token.
+        self._token_session: TokenSession | None = None
         # The callbacks of the connection.
         self._send = send
         self._assign_tenant = assign_tenant

@@ -20,9 +20,8 @@ MAX_SLOW_SYNC_MS: Final = 5_000  # with slower disks, writes can time out
 # A node without a leader believes a peer that has one only if the peer's report is this recent. Reports come each
 # second.
 RECENT_REPORT_MS: Final = 1_500
-STARTING_MS: Final = (
-    5_000  # for this long after a node's start, peers may still report it as unreachable
-)
+# For this long after a node's start, peers may still report it as unreachable.
+STARTING_MS: Final = 5_000
 
 
 def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:

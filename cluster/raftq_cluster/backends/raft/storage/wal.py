@@ -56,9 +56,8 @@ from raftq_cluster.backends.raft.storage.wal_recovery import (
 class PagingLimits(NamedTuple):
     """How much of the log stays in memory."""
 
-    min_entry_bytes: int = (
-        256  # a smaller entry always stays, because its location needs as much; at least 1
-    )
+    # A smaller entry always stays, because its location needs as much; at least 1.
+    min_entry_bytes: int = 256
     applied_bytes: int = 2 << 20  # above this, applied entries are paged out, oldest first
     unapplied_bytes: int = 16 << 20  # above this, all durable entries are
 

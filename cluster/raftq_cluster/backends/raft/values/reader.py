@@ -158,9 +158,8 @@ class ValueReader(ValueSource):
         """Forget damaged values that no task has any more, and retry some others. Called once a second."""
         self._ticks += 1
         self.forget_unused()
-        if (
-            self.failure.message and not self._tasks
-        ):  # no client reads during the outage that it causes
+        # No client reads during the outage that it causes.
+        if self.failure.message and not self._tasks:
             self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
             self._is_retrying = True
