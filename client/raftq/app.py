@@ -221,7 +221,8 @@ class App(MigrationHints):
             attempts: how many times the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``;
                 default 20, and 0 means no limit.
             backoff: the maximum delay before the first retry; default 1 s. It doubles with each failure, up to an
-                hour.
+                hour; a longer one stays as it is. A list, such as ``["5s", "5m", "2h", "1d"]``, gives the delay of each
+                retry, and its last one repeats. Jitter shortens a delay by up to half, or a listed one by up to a tenth.
             retry_on: the exceptions on which the job is retried. After any other, it moves to the
                 dead-letter queue at once.
             retry_if: is called with such an exception, and returns False if the job must not be retried.

@@ -1,11 +1,12 @@
 """The options of ``@app.job``, and their validation."""
 
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import tzinfo
 from typing import Any, Final, Literal, TypedDict, get_args
 
+from raftq.transport.backoff import Backoff
 from raftq.wire.documents import MAX_BATCH_SIZE, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
 from raftq.wire.names import POOL_PATTERN
@@ -13,6 +14,7 @@ from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE
 from raftq.wire.schedules import Schedule
 from raftq.worker.exceptions import Reject, RetryError, Snooze
 from raftq.worker.execution import WorkTimeoutError
+from raftq.worker.outcomes.retry_policy import backoff_of
 from raftq.worker.worker import MAX_ATTEMPTS
 
 # The options of a run on a worker of raftq, and those that are stored as settings of the function's queue.
@@ -34,7 +36,7 @@ DEFAULT_POOL: Final = "default"  # of the functions and workers that name no poo
 class _CommonOptions(TypedDict, total=False):
     name: str
     attempts: int
-    backoff: Duration | None
+    backoff: Duration | Sequence[Duration] | None
     retry_on: type[Exception] | tuple[type[Exception], ...]
     retry_if: Callable[[Exception], bool] | None
     expires: Duration | None
@@ -79,7 +81,7 @@ class JobConfig:
     """The options of ``@app.job``. None means that the option is not set."""
 
     attempts: int  # 0 means no limit
-    backoff_s: float | None
+    backoff: Backoff | None
     retry_on: tuple[type[Exception], ...]
     retry_if: Callable[[Exception], bool] | None = None
     expires_ms: int | None
@@ -149,7 +151,7 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
     timeout, keep = options.get("timeout"), options.get("keep")
     config = JobConfig(
         attempts=options.get("attempts", MAX_ATTEMPTS),
-        backoff_s=None if backoff is None else duration_s(backoff),
+        backoff=None if backoff is None else backoff_of(backoff),
         retry_on=exceptions_of(options.get("retry_on", Exception)),
         retry_if=options.get("retry_if"),
         expires_ms=None if expires is None else duration_ms(expires),

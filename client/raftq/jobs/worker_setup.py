@@ -31,6 +31,7 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.resources import open_resource
 from raftq.jobs.scheduling.deploy_sync import DeploySync
+from raftq.transport.backoff import Backoff
 from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.calls.handlers import Handler
 from raftq.worker.logs.logs import abbreviate_queues
@@ -100,7 +101,7 @@ def worker_of(
             cast(_WorkflowSpec, spec_of(function)).register(worker, app_state(app).middlewares)
         else:
             handler = job_handler(function, app_state(app).middlewares)
-            handle_jobs(worker, function, handler, spec_of(function).config.backoff_s)
+            handle_jobs(worker, function, handler, spec_of(function).config.backoff)
     return worker
 
 
@@ -203,7 +204,7 @@ def job_handler(function: JobFunction[..., Any], middlewares: Sequence[Middlewar
 
 
 def handle_jobs(
-    worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
+    worker: Worker, function: JobDefinition, handler: Handler, backoff: Backoff | None
 ) -> None:
     """Register the handler and the retry policy of a function with a worker."""
     config = spec_of(function).config
@@ -211,7 +212,7 @@ def handle_jobs(
         function.queue,
         handler,
         attempts=1 if config.is_external else config.attempts,  # a mock; see ``_is_mocked``
-        backoff=backoff_s,
+        backoff=backoff,
         retry_if=config.is_retryable,
         failed_header=job_state.final_header,
         follows_changes=True,

@@ -25,6 +25,7 @@ from raftq.jobs.worker_setup import WorkerApp, handle_jobs, job_handler, runnabl
 from raftq.model.tasks import Task
 from raftq.testing.jobs import InMemoryApp
 from raftq.testing.memory import node_of
+from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.worker.batches import BatchCall
 from raftq.worker.calls.handlers import (
@@ -144,8 +145,8 @@ class InlineJobs(InMemoryApp):
             for app, function in runnable:
                 config = spec_of(function).config
                 # Without a limit on attempts, the backoff is what ends the retries.
-                backoff_s = 0 if config.attempts else config.backoff_s
-                handle_jobs(worker, function, self._handler(app, function, calls), backoff_s)
+                backoff = Backoff(0, 0) if config.attempts else config.backoff
+                handle_jobs(worker, function, self._handler(app, function, calls), backoff)
             async with self._serving(worker) as serving:
                 idle = asyncio.create_task(self._wait_until_idle(client, worker))
                 try:

@@ -38,7 +38,6 @@ from raftq.worker.shared_state import Limit
 
 _NO_CLAIM: Final = -1  # an overrun of this claim is charged to no task, and so counts as a crash
 _NAMED_JOBS: Final = 10  # in ``raftq_job_id`` of a log record
-_STEPS_PER_BACKOFF: Final = 4  # a retry comes up to a quarter of its backoff early, to meet others
 
 
 class BatchCall:
@@ -211,9 +210,11 @@ class BatchCall:
         if isinstance(error, RetryError) and error.delay_ms is not None:
             delay_ms = error.delay_ms
         else:
-            delay_ms = round(self._config.policy.backoff.longest_s(task.attempt) * 1_000)
+            backoff = self._config.policy.backoff
+            delay_ms = round(backoff.longest_s(task.attempt) * 1_000)
             due_ms = self._services.client.clock.time_ms() + delay_ms
-            step_ms = delay_ms // _STEPS_PER_BACKOFF
+            # Instead of a random jitter, a retry comes early by up to half of it, to meet others.
+            step_ms = int(delay_ms * backoff.jitter / 2)
             delay_ms -= due_ms % max(1, step_ms) + (step_ms if is_early else 0)
         return replace(change, queue=None, delay_ms=delay_ms, result=UNSET, reason_code="")
 

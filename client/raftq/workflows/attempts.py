@@ -25,7 +25,6 @@ from raftq.jobs.serialization.codec import copy_from_trial
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.jobs.streams import encode_chunk
 from raftq.model.values import check_size
-from raftq.transport.backoff import Backoff
 from raftq.wire.journal import entries as wire
 from raftq.worker.calls.attempt_threads import AttemptThreads
 from raftq.worker.calls.handlers import Context
@@ -37,9 +36,9 @@ from raftq.worker.logs.contexts import running_task
 from raftq.worker.logs.logs import log_failed_step
 from raftq.worker.outcomes.completions import snooze_reason
 from raftq.worker.outcomes.error_text import headline
+from raftq.worker.outcomes.retry_policy import RETRY_S, backoff_of
 from raftq.worker.shared_state import Limit
 from raftq.worker.streams import Output
-from raftq.worker.worker import MAX_RETRY_S, RETRY_S
 from raftq.workflows.decoded import check_validated_size
 from raftq.workflows.journal import NO_ROOM
 from raftq.workflows.machine import Command
@@ -359,8 +358,7 @@ class Attempt:
                 self._timer.cancel()
 
     def _backoff_s(self, failures: int) -> float:
-        backoff_s = self._step.config.backoff_s
-        return Backoff(RETRY_S if backoff_s is None else backoff_s, MAX_RETRY_S).delay_s(failures)
+        return (self._step.config.backoff or backoff_of(RETRY_S)).delay_s(failures)
 
     def state(self) -> RunState:
         """Return the workflow's job, for middlewares, and for an ``enqueue`` or ``result`` in the step."""

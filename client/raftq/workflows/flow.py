@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy
@@ -43,6 +43,7 @@ from raftq.model.values import encode_json
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal.entries import SIGNAL_TIMEOUT, Kind, Row, UpdateReply
 from raftq.worker.calls.handlers import is_async_function
+from raftq.worker.outcomes.retry_policy import backoff_of
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.body_output import MapProgress
@@ -113,7 +114,7 @@ class BaseFlow:
         self,
         *,
         attempts: int | None = None,
-        backoff: Duration | None = None,
+        backoff: Duration | Sequence[Duration] | None = None,
         timeout: Duration | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
         retry_if: Callable[[Exception], bool] | None = None,
@@ -126,7 +127,8 @@ class BaseFlow:
 
         Args:
             attempts: how many times a step can fail before the body gets its exception; 0 means no limit.
-            backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour.
+            backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour; a longer
+                one stays as it is. A list gives the delay of each retry, and its last one repeats.
             timeout: how long one attempt may take. After the last one, the body gets ``TimeoutError``.
             retry_on: the exceptions on which a step is retried.
             retry_if: is called with such an exception, and returns False if the step must not be retried.
@@ -144,7 +146,7 @@ class BaseFlow:
             values.codec_of(_check_step(undo, spec_of(self._workflow).config.pool, advice))
         given = {
             "attempts": attempts,
-            "backoff_s": None if backoff is None else duration_s(backoff),
+            "backoff": None if backoff is None else backoff_of(backoff),
             "timeout_s": None if timeout is None else duration_s(timeout),
             "retry_on": None if retry_on is None else exceptions_of(retry_on),
             "retry_if": retry_if,

@@ -4,12 +4,13 @@
 // if another worker has claimed the job, the node refuses it. An aborted handler may have skipped work, so the reason
 // for the abort replaces its result.
 import { createHash } from "node:crypto";
+import { retryDelayMs } from "./backoff.ts";
 import { serial } from "./batch.ts";
 import { hasCode, RaftqError, Reject, RetryError, Snooze } from "./errors.ts";
 import { snapshot } from "./json.ts";
 import { postponingOtherRejections } from "./rejections.ts";
 import { AttemptLog, errorText, snoozeReason } from "./text.ts";
-import { backoffMs, sleep, wholeMs } from "./time.ts";
+import { sleep, wholeMs } from "./time.ts";
 import { uploadTimeMs } from "./transport.ts";
 import type { Handler, RunningJob, WorkOptions } from "./types.ts";
 import type * as wire from "./wire.ts";
@@ -345,8 +346,8 @@ export class Run {
       };
     }
     if (this.#isLastAttempt(error)) return { completions: [{ ...target, error: errorText(error), error_code: code }] };
-    const { baseMs = 1_000, maxMs = 3_600_000 } = this.#services.options.backoff ?? {};
-    const delayMs = (error instanceof RetryError ? error.delayMs : undefined) ?? backoffMs(attempt, baseMs, maxMs);
+    const { backoff } = this.#services.options;
+    const delayMs = (error instanceof RetryError ? error.delayMs : undefined) ?? retryDelayMs(attempt, backoff);
     return { changes: [{ ...target, attempt: attempt + 1, err: errorText(error), delay_ms: wholeMs(delayMs) }] };
   }
 

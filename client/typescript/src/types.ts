@@ -85,8 +85,12 @@ export interface WorkOptions {
   concurrency?: number | undefined;
   /** After this many failures, a job is dead-lettered; 0 means never. Default: 20, which take about six hours. */
   attempts?: number | undefined;
-  /** The longest delay before the first retry (default: 1,000), which doubles up to `maxMs` (default: an hour). */
-  backoff?: { baseMs?: number; maxMs?: number } | undefined;
+  /**
+   * `baseMs` is the longest delay before the first retry (default: 1,000). It doubles up to `maxMs` (default: an hour,
+   * or `baseMs` if that is longer). An array gives the delay of each retry in milliseconds, and its last one repeats.
+   * Jitter shortens a delay by up to half, or one from an array by up to a tenth.
+   */
+  backoff?: { baseMs?: number; maxMs?: number } | readonly number[] | undefined;
   /** Aborts `job.signal`, and fails the attempt. A handler that runs 10 s longer stops all workers. Default: none. */
   timeoutMs?: number | undefined;
   /** A handler must not block the event loop for this long. Default: 30,000. */

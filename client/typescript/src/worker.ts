@@ -8,6 +8,7 @@
 import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { setImmediate } from "node:timers/promises";
+import { checkBackoff } from "./backoff.ts";
 import { batched, serial } from "./batch.ts";
 import { hasCode, RaftqError } from "./errors.ts";
 import { checkOptions, WORK } from "./options.ts";
@@ -43,10 +44,9 @@ export class Worker {
   constructor(transport: Transport, claimant: string, queue: string, handler: Handler, options: WorkOptions) {
     if (typeof handler !== "function") throw new TypeError("the handler must be a function");
     checkOptions(options, WORK);
-    checkOptions(options.backoff, ["baseMs", "maxMs"]);
+    checkBackoff(options.backoff);
     for (const name of ["concurrency", "leaseMs"] as const) checkRange(name, options[name], 1, MAX_TIMER_MS);
     for (const name of ["attempts", "timeoutMs", "drainMs"] as const) checkRange(name, options[name], 0, MAX_TIMER_MS);
-    for (const name of ["baseMs", "maxMs"] as const) checkRange(name, options.backoff?.[name], 0);
     this.#transport = transport;
     this.#claimant = claimant;
     this.#queue = queue;

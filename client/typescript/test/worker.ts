@@ -45,6 +45,24 @@ export function workerTests(port: number): void {
     assert.deepEqual([attempt, ids.size, error!.includes("hunter2")], [20, 1, false]);
   });
 
+  test("backoff can be longer than an hour, or a list whose last delay repeats", async () => {
+    const day = 86_400_000;
+    const cases = [
+      { backoff: { baseMs: day }, attempt: 1, minMs: day / 2 },
+      { backoff: [1, 0, day, 1], attempt: 3, minMs: day * 0.9 },
+    ];
+    for (const { backoff, attempt, minMs } of cases) {
+      const { job } = await runOne(() => Promise.reject(), { backoff });
+      await until(async () => (await job.status()).attempt === attempt);
+      const { at, modified } = await taskOf(job);
+      assert.ok(minMs <= at - modified! && at - modified! <= day);
+    }
+    const { job } = await runOne(() => Promise.reject(), { backoff: [1], attempts: 3 });
+    await assert.rejects(job.result(), { code: "failed" });
+    for (const backoff of [[], [-1], ["5s"], [undefined], [Infinity]] as number[][])
+      await assert.rejects(async () => client.work(newQueue(), () => {}, { backoff }), RangeError);
+  });
+
   test("anything can be thrown", async () => {
     const cycle = new Error("\ud800é".repeat(50_000));
     cycle.cause = cycle;

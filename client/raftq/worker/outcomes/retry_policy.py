@@ -8,20 +8,26 @@ Each decision is a ``Completion``, which the caller commits. ``docs/reference/wo
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from raftq.errors import InvalidRequest
 from raftq.model.tasks import Modification, Task, next_attempt
 from raftq.transport.backoff import Backoff
+from raftq.wire.durations import Duration, duration_s
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
 from raftq.worker.exceptions import CannotContinue, Reject, RetryError, Snooze, errors_in
 from raftq.worker.outcomes.completions import DONE, Completion, with_lists
 from raftq.worker.outcomes.error_text import format_error, truncate
+
+RETRY_S: Final = 1  # the default ``backoff``
+_MAX_DOUBLED_S: Final = 3_600
+_MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses a longer one
+_LISTED_JITTER: Final = 0.1  # small, because such a list is often a promise to customers
 
 _log = logging.getLogger("raftq.worker")
 
@@ -171,6 +177,23 @@ class RetryPolicy:
                 default_dead_letter_queue(task.queue),
             )
             return default_dead_letter_queue(task.queue)
+
+
+def backoff_of(option: Duration | Sequence[Duration]) -> Backoff:
+    """Convert the option ``backoff``: the first delay, or a list of all. Raise ValueError if it is invalid."""
+    if isinstance(option, str) or not isinstance(option, Sequence):
+        first_s = _delay_s(option)
+        return Backoff(first_s, max(first_s, _MAX_DOUBLED_S))
+    if not option:
+        raise ValueError('backoff= needs at least one delay, as in ["5s", "5m"]')
+    *listed_s, last_s = map(_delay_s, option)
+    return Backoff(last_s, last_s, tuple(listed_s), _LISTED_JITTER)
+
+
+def _delay_s(delay: Duration) -> float:
+    if (delay_s := duration_s(delay)) > _MAX_DELAY_S:
+        raise ValueError(f"backoff= can be at most ten years, not {delay!r}")
+    return delay_s
 
 
 def dead_letter_queue_of(
