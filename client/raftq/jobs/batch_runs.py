@@ -149,10 +149,12 @@ class BatchRun:
         return [run.current_job() for run in self.runs]
 
     def job_for_middlewares(self) -> CurrentJob:
-        """Return the first job with the headers that all share, so that no item runs as another item's tenant."""
+        """Return the first job with the group and headers that all share, so that no item runs as another's tenant."""
         job = CurrentJob(self.state())
         for state in self.states() if job.headers else ():
             job.headers = dict(job.headers.items() & state.task.headers.items())
+        if job.group and any(state.task.group != job.group for state in self.states()):
+            job.group = ""
         return job
 
     # --- after the call ---------------------------------------------------------------------------

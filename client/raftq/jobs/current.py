@@ -34,7 +34,7 @@ class CurrentJob(MigrationHints):
         self.key = state.task.key
         """The job's ``key=``, or ""."""
         self.group = state.task.group
-        """The job's ``group=``, or ""."""
+        """The job's ``group=``, or "". Around a batch of several groups, a middleware sees ""."""
         self.headers = job_state.app_headers(state.task)
         """Strings by name, as from :meth:`App.headers`. Around a batch, a middleware sees those that all its jobs share."""
         self.name = state.name

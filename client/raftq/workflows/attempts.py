@@ -173,6 +173,8 @@ class Attempt:
         self._call: InterruptibleCall | None = None  # while a thread runs the function
         self._threads = AttemptThreads()
         self._state: _StepState | None = None
+        self._encoded: tuple[wire.Done, int] | Exception | None = None  # see ``_encode_early``
+        self._is_undoing = False
         self._is_stopped = self.is_workflow_cancelled = self.is_stuck = False
         self._interruption: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
@@ -231,7 +233,7 @@ class Attempt:
         if shared := self._environment.services.shared:
             shared.add_steps(-1)
         # Its context refers to this attempt, so the step's values would wait for the garbage collector.
-        self._work = None
+        self._work = self._encoded = None
         is_unstarted = work.cancelled()  # because ``_run`` catches everything
         self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
         del self._command  # with its result: timers and connections keep copies of that context
@@ -287,7 +289,7 @@ class Attempt:
             if self._step.check_arguments is not None:
                 self._step.check_arguments()
         try:
-            done, size_bytes = await encode_without_blocking(self._encode, result)
+            done, size_bytes = await self._encoded_result(result)
             await self._check_size(size_bytes)
         except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
             error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
@@ -297,6 +299,22 @@ class Attempt:
             error.add_note(problem or "its undo has run")
             return self._failed(error, was_undone=not problem)
         return done
+
+    def _encode_early(self, result: object) -> None:
+        """Encode a result inside the middlewares, so that its validators have their context.
+
+        An error is raised only after them, because the step's work stands until its undo has run.
+        """
+        if not (self._is_undoing or isawaitable(result)):
+            try:
+                self._encoded = self._encode(result)
+            except Exception as error:  # noqa: BLE001 - ``_encoded_result`` raises it
+                self._encoded = error
+
+    async def _encoded_result(self, result: object) -> tuple[wire.Done, int]:
+        if isinstance(self._encoded, Exception):
+            raise self._encoded
+        return self._encoded or await encode_without_blocking(self._encode, result)
 
     def _encode(self, result: object) -> tuple[wire.Done, int]:
         """Return the event for a result, and the size of that result with its meta."""
@@ -321,7 +339,7 @@ class Attempt:
     async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
         """Run the undo of a step whose result is only in memory, with the step's retries. Return its failure, if any."""
         failures, key = 0, f"{self._command.key}.undo"
-        self._shared = None
+        self._shared, self._is_undoing = None, True
         while True:
             try:
                 self._step = prepare(result)
@@ -383,10 +401,12 @@ class Attempt:
             return await call()
         async with around_async(CurrentJob(self.state()), self._environment.middlewares):
             try:
-                return await call()
+                result = await call()
             except asyncio.CancelledError as error:  # middlewares see a timeout as an error
                 is_timeout = isinstance(self._interruption, TimeoutError)
                 raise (self._interruption or error) if is_timeout else error from None
+            await encode_without_blocking(self._encode_early, result)
+            return result
 
     async def _call_in_thread(self) -> Any:
         call = self._call = InterruptibleCall()
@@ -396,7 +416,9 @@ class Attempt:
             if not middlewares:
                 return call.run(self._step.call)
             with around(CurrentJob(self.state()), middlewares):
-                return call.run(self._step.call)
+                result = call.run(self._step.call)
+                self._encode_early(result)
+                return result
 
         watched = partial(self._shared.call_in_thread, self._limit, run) if self._shared else run
         result = await self._environment.services.threads.start(

@@ -1,6 +1,7 @@
 """A request's context reaches its jobs through ``@app.headers`` and a middleware, and in no other way."""
 
 from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 
 import pytest
 
@@ -160,6 +161,61 @@ def test_middleware_of_batch_sees_only_shared_headers(app, jobs, is_async, secon
     handles = [as_tenant(name, function.enqueue, 0) for name in ("acme", second)]
     jobs.advance()
     assert [it.result() for it in handles] == [[shared, "acme"], [shared, second]]
+
+
+@pytest.mark.parametrize(("second", "shared"), [("acme", "acme"), ("beta", "")])
+def test_middleware_of_batch_sees_only_shared_group(app, jobs, log, second, shared):
+    @app.middleware
+    def note(job):
+        log.append(job.group)
+        yield
+
+    @app.batch_job(size=2)
+    def store(_rows: list[int]) -> None:
+        log.extend(sorted(job.group for job in raftq.current_jobs()))
+
+    for group in ("acme", second):
+        store.options(group=group).enqueue(0)
+    jobs.advance()
+    assert log == [shared, "acme", second]
+
+
+@dataclass
+class Upload:
+    bucket: str = ""
+
+    def __post_init__(self):
+        self.bucket = tenant.get() or "public"
+
+
+def upload(fields) -> Upload:
+    return fields
+
+
+async def aupload(fields) -> Upload:
+    return fields
+
+
+@pytest.mark.parametrize("function", [upload, aupload])
+def test_step_result_is_validated_inside_middleware(app, jobs, log, function):
+    @app.middleware
+    def restore(_job):
+        token = tenant.set("acme")
+        yield
+        tenant.reset(token)
+
+    def undo(result) -> None:
+        log.append(result)
+
+    @app.workflow(keep="1h")
+    async def store(flow) -> str:
+        with pytest.raises(TypeError, match="does not match its type hint"):
+            await flow.options(undo=undo).step(function, 7)
+        return (await flow.step(function, {})).bucket
+
+    handle = store.enqueue()
+    jobs.advance()
+    assert (handle.result(), log) == ("acme", [7])
 
 
 @pytest.mark.parametrize("default", ["public", None])
