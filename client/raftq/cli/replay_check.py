@@ -167,6 +167,10 @@ def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Jo
         raise Reject(f"an argument is invalid: {error}") from error
     except (CodeChanged, TypeError) as error:
         return str(error)
+    except Reject:
+        raise
+    except Exception as error:  # noqa: BLE001 - one job's validator must not hide the other findings
+        return f"the code raises {error!r}"
     for child in [it for id_ in resumed for it in client.tasks(id=id_)]:
         entries = bridge_of(client).run(partial(read_journal, id_=child.id))
         if why := _mismatch(client, functions, child, entries):

@@ -23,7 +23,7 @@ from raftq.errors import (
 from raftq.jobs.definition import active_run, app_state, awaiting_loop, spec_of
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.alignment import sort_sets
-from raftq.jobs.serialization.codec import pack, packed, unpack
+from raftq.jobs.serialization.codec import pack_signal, packed, unpack
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.journal import entries as wire
@@ -168,7 +168,7 @@ class WorkflowHandle(Job[R_co]):
                 " may need: use send without wait="
             )
         self._ref.check_is_sent()
-        encoded, meta = pack(value, types_of(signal).value, "the signal")
+        encoded, meta = pack_signal(value, types_of(signal).value)
         sort_sets(value, encoded)
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())

@@ -237,3 +237,46 @@ def pay(flow, paid: Outcome | None) -> None:
     jobs.advance()
     ran = check(("@app.job", code.replace(old, new) + "@app.job"))
     assert (ran.code, says in ran.out) == (0 if says == "OK" else 2, True), ran
+
+
+OUTCOMES = """
+import dataclasses
+
+@dataclasses.dataclass
+class Paid:
+    id: str
+
+    def __post_init__(self):
+        pass
+
+@dataclasses.dataclass
+class Declined(Paid):
+    reason: str
+
+def charge() -> Paid | Declined:
+    return Declined("p", "no funds")
+
+@app.job
+def book(outcome: Paid | Declined) -> None: ...
+
+@app.workflow
+async def pay(flow) -> None:
+    await flow.options(name="charge").step(charge)
+    await flow.sleep("1d")
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "says"),
+    [("pass", "a stored Declined would now be read as Paid"), ("{}[self.id]", "KeyError('p')")],
+)
+def test_check_against_names_each_job_with_unreadable_value(jobs, check, monkeypatch, code, says):
+    monkeypatch.setattr(app, "functions", dict(app.functions))
+    exec(OUTCOMES, old := {"app": app, "__name__": __name__})
+    handles = [old["pay"].enqueue(), old["book"].options(delay="1h").enqueue(old["charge"]())]
+    jobs.advance()
+    new = OUTCOMES.replace(" | Declined", "").replace("pass", code)
+    ran = check(("def pack", f"{new}\ndef pack"))
+    assert ran.code == 2
+    for handle in handles:
+        assert any(handle.id in line and says in line for line in ran.out.splitlines()), ran.out

@@ -709,7 +709,7 @@ def serializer_and_validator_beside_tax():
 
 @case
 def deploy_adds_a_normalizer_and_a_derived_field():
-    """The one wrong outcome, which the reference describes: the new field is not computed."""
+    """As the reference warns, the new field is not computed."""
 
     class Value(BaseModel):
         e: Annotated[str, AfterValidator(str.lower if release.is_new else str)]
@@ -1140,3 +1140,200 @@ def struct_none_for_str():
         a: str
 
     return Value, lambda: Value(None), lambda it, _: it.a is None
+
+
+class Paid(BaseModel):
+    id: str
+
+
+class Declined(BaseModel):
+    id: str
+    reason: str
+
+
+class Renaming(BaseModel):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, given):
+        return {"new": given["old"]} | given if "old" in given else given
+
+
+@case
+def union_member_removed():
+    return (
+        Paid if release.is_new else Paid | Declined,
+        lambda: Declined(id="p", reason="r"),
+        Waits("a stored Declined would now be read as Paid"),
+    )
+
+
+@case
+def union_member_renamed():
+    model = pydantic.create_model("N" if release.is_new else "O", __base__=Declined)
+    return Paid | model, lambda: model(id="p", reason="r"), lambda it, _: type(it) is model
+
+
+@case
+def union_member_removed_with_a_field_of_its_rival():
+    class Value(BaseModel):
+        last: Paid if release.is_new else Paid | Declined
+        if not release.is_new:
+            first: Paid
+
+    return (
+        Value,
+        lambda: Value(first=Paid(id="p"), last=Declined(id="p", reason="r")),
+        Waits("a stored Declined would now be read as Paid"),
+    )
+
+
+@case
+def union_member_removed_from_renamed_field():
+    class Value(Renaming):
+        if release.is_new:
+            new: Paid | None = None
+        else:
+            old: Paid | Declined
+
+    return (
+        Value,
+        lambda: Value(old=Declined(id="p", reason="r")),
+        Waits("a stored Declined would now be read as Paid"),
+    )
+
+
+@case
+def union_field_removed_and_another_added():
+    class Value(BaseModel):
+        if release.is_new:
+            b: Paid | Declined = Paid(id="p")
+        else:
+            a: Paid | Declined = Declined(id="p", reason="r")
+
+    return Value, Value, lambda it, _: type(it.b) is Paid
+
+
+@case
+def parsing_validator_new_field():
+    class Value(BaseModel):
+        tags: Annotated[list[str], BeforeValidator(lambda text: text.split(","))]
+        if release.is_new:
+            note: str = ""
+
+    return Value, lambda: Value(tags="a,b"), lambda it, _: it.tags == ["a", "b"]
+
+
+@case
+def parsing_validator_required_field():
+    class Value(BaseModel):
+        tags: Annotated[list[str], BeforeValidator(lambda text: text.split(","))]
+        if release.is_new:
+            note: str
+
+    return Value, lambda: Value(tags="a,b"), Waits("a validator has raised AttributeError")
+
+
+@case
+def new_validator_sorts_new_field():
+    class Value(BaseModel):
+        a: Annotated[list[int], AfterValidator(sorted if release.is_new else list)]
+        if release.is_new:
+            note: str = ""
+
+    return Value, lambda: Value(a=[3, 1, 2]), lambda it, _: it.a == [3, 1, 2]
+
+
+@case
+def unwrapping_validator_one_field_added_and_one_removed():
+    class Value(BaseModel):
+        email: str | None = None
+        if release.is_new:
+            b: int = 0
+        else:
+            c: int = 0
+
+        @model_validator(mode="before")
+        @classmethod
+        def adjust(cls, given):
+            return given.get("properties", {})
+
+    return Value, lambda: Value(properties={"email": "a"}), lambda it, _: it.email == "a"
+
+
+@case
+def new_field_derived_from_tax():
+    class Value(BaseModel):
+        a: Tax
+        if release.is_new:
+            due: int = 0
+
+            @model_validator(mode="after")
+            def adjust(self):
+                self.due = self.due or self.a
+                return self
+
+    return Value, lambda: Value(a=100), lambda it, _: (it.a, it.due) == (119, 0)
+
+
+@case
+def renamed_field_beside_tax():
+    class Value(Renaming):
+        a: Tax
+        if release.is_new:
+            new: str = ""
+        else:
+            old: str
+
+    return Value, lambda: Value(a=100, old="x"), lambda it, _: (it.a, it.new) == (119, "x")
+
+
+@case
+def renamed_required_field_beside_tax():
+    class Value(Renaming):
+        a: Tax
+        if release.is_new:
+            new: str
+        else:
+            old: str
+
+    return Value, lambda: Value(a=100, old="x"), Waits("convert it a second time")
+
+
+@case
+def renamed_by_alias_with_tax():
+    class Item(BaseModel):
+        if release.is_new:
+            new: Tax = Field(0, validation_alias=pydantic.AliasChoices("new", "old"))
+        else:
+            old: Tax
+
+    return list[Item], lambda: [Item(old=100)], lambda it, _: it[0].new == 119
+
+
+@case
+def new_field_in_reversed_list():
+    class Item(Renaming):
+        old: int
+        if release.is_new:
+            new: int = 0
+
+    class Value(BaseModel):
+        items: Annotated[list[Item], AfterValidator(lambda items: items[::-1])]
+
+    return (
+        Value,
+        lambda: Value(items=[Item(old=1), Item(old=2)]),
+        lambda it, _: [(each.old, each.new) for each in it.items] == [(2, 0), (1, 0)],
+    )
+
+
+@case
+def bytes_of_dataclass_in_a_base64_model():
+    @dataclass
+    class Old:
+        a: bytes
+
+    class New(BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
+        a: bytes
+
+    return New if release.is_new else Old, lambda: Old(b"hello"), lambda it, _: it.a == b"hello"

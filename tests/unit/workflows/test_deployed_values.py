@@ -1,7 +1,9 @@
 """A deploy does not change a stored value: it arrives as it was or migrated, or else the workflow waits."""
 
 import pytest
-from tests.unit.workflows.deploy_cases import CASES, Refused, Waits, release
+from tests.unit.workflows.deploy_cases import CASES, Declined, Paid, Refused, Waits, release
+
+import raftq
 
 
 @pytest.fixture
@@ -63,3 +65,35 @@ def test_waiting_workflow_continues_after_rollback(jobs, log, deploy):
     deploy("union_is_reordered", is_new=False)
     jobs.advance("10m")
     assert [type(it).__name__ for it in log] == ["Paid", "Paid"]
+
+
+def test_job_waits_for_code_with_its_union_member(app, jobs, log):
+    def deploy(hint):
+        def book(outcome: hint) -> None:
+            log.append(type(outcome))
+
+        app.functions.pop("/shop/book", None)
+        return app.job(book)
+
+    deploy(Paid | Declined).enqueue(Declined(id="p", reason="r"))
+    deploy(Paid)
+    jobs.advance()
+    assert log == []
+    deploy(Paid | Declined)
+    jobs.advance("10m")
+    assert log == [Declined]
+
+
+@pytest.mark.parametrize("signal", ["outcome", raftq.Signal("outcome", Paid | Declined)])
+def test_receive_reads_no_union_member_as_another(app, jobs, log, signal):
+    stricter = type("Declined", (Declined,), {"__annotations__": {"code": int}})
+
+    @app.workflow
+    async def stay(flow) -> None:
+        log.append(await flow.receive(raftq.Signal("outcome", Paid | stricter)))
+
+    handle = stay.enqueue()
+    handle.send(signal, Declined(id="1", reason="r"))
+    handle.send(signal, Paid(id="2"))
+    jobs.advance()
+    assert log == [Paid(id="2")]

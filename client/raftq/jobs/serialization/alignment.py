@@ -38,7 +38,7 @@ def omitted_fields(value: Any, json: Any) -> Iterator[tuple[Any, str]]:
         is_root = getattr(part, "__pydantic_root_model__", False)
         if hint.is_record and isinstance(encoded, dict) and not is_root:
             for name, field in (hint.fields or {}).items():
-                if field.is_stored and name not in encoded and field.key not in encoded:
+                if field.is_stored and encoded.keys().isdisjoint((name, field.key, *field.aliases)):
                     yield part, name
 
 

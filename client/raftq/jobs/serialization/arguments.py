@@ -99,7 +99,12 @@ class Result:
     def decode_result(self, result: object, meta: object = None, memo: Memo | None = None) -> Any:
         """Decode a stored result. Raise TypeError if it does not match the type hint."""
         unpack = codec.unpack_foreign if self.is_external else codec.unpack
-        return unpack(codec.packed(result, meta), self.result_type, _RESULT, memo=memo)
+        try:
+            return unpack(codec.packed(result, meta), self.result_type, _RESULT, memo=memo)
+        except TypeError:
+            raise
+        except Exception as error:
+            raise TypeError(f"{_RESULT}: a validator has raised {error!r}") from error
 
 
 class Arguments(Result):

@@ -1,0 +1,60 @@
+"""Notice that a stored member of a union has been read as another member. Pure.
+
+JSON has no classes, so the library chooses a member by its keys, and may choose another one after a deploy. The writer
+therefore stores ``members``, which counts the instances of each class in each field, and ``rivals``, the classes of
+their unions. A reader refuses a value in which one class has lost an instance to another, unless that is a rename: the
+old name is in none of the reader's unions, and the new name was in none of the writer's.
+
+Counts keep the meta small, and permit a validator to sort a list. They miss two classes that trade equally many instances
+within one field.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from raftq.jobs.serialization.alignment import omitted_fields
+from raftq.jobs.serialization.hints import Hint
+from raftq.jobs.serialization.meta import meta_of, place_of
+from raftq.wire.job_header import ValueMeta
+
+
+def classes_in(members: Iterable[str]) -> set[str]:
+    """Return the names of the classes in a value's ``members``."""
+    return {key.rpartition(":")[2] for key in members}
+
+
+def union_meta(members: dict[str, int], hint: Hint) -> ValueMeta:
+    """Return the ``members`` and ``rivals`` of a value, or {} if it has no member of a union."""
+    unions = [hint.rivals[it] for it in classes_in(members) if it in hint.rivals]
+    return {"members": members, "rivals": sorted(set().union(*unions))} if unions else {}
+
+
+def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name: str) -> None:
+    """Raise TypeError if ``value``, which was read from ``json``, has another member of a union than was stored."""
+    stored, rivals = meta.get("members"), set(meta.get("rivals", ()))
+    if not (stored and (rivals or hint.rivals)) or (found := meta_of(value)["members"]) == stored:
+        return
+    read = Counter(found)
+    for record, field in omitted_fields(value, json):
+        if field not in getattr(record, "model_fields_set", ()):  # a default, and no migration
+            read -= Counter(
+                meta_of(getattr(record, field, None), place_of(record, field))["members"]
+            )
+    then, now = _by_field(stored, read), _by_field(read, stored)
+    for place, counts in then.items():
+        gained = sorted(now[place] - counts)
+        for lost in sorted(counts - now[place]):
+            still_exists = lost in hint.rivals and lost != "dict"
+            for other in gained:
+                if still_exists or (other in rivals and lost in rivals):
+                    raise TypeError(f"{name}: a stored {lost} would now be read as {other}")
+
+
+def _by_field(members: dict[str, int], others: dict[str, int]) -> dict[str | None, Counter[str]]:
+    """Group counts by their field. The fields that ``others`` lacks may have been renamed, so they share a group."""
+    shared = {key.rpartition(":")[0] for key in others}
+    groups = defaultdict[str | None, Counter[str]](Counter)
+    for key, count in members.items():
+        place, _, cls = key.rpartition(":")
+        groups[place if place in shared else None][cls] += count
+    return groups
