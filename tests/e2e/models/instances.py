@@ -103,6 +103,8 @@ def facts(value: Any, *, is_exact: bool = True) -> dict[str, Any]:
 
     def walk(part: Any, path: str) -> Iterator[tuple[str, Any]]:
         part = part.isoformat() if part == UNTYPED_DATE else part
+        # A validator of LangChain puts this subclass into a ``str`` field, and reading a result runs no validator.
+        part = str(part) if type(part).__name__ == "TextAccessor" else part
         yield f"type({path})", type(part)
         if isinstance(part, BaseModel):
             fields = {name: vars(part).get(name) for name in type(part).model_fields}
