@@ -140,14 +140,39 @@ groups:
           summary: "{{ $value }} schedules in {{ $labels.queue }} are overdue"
           description: Their runs cannot be enqueued, for example because a queue is full. `raftq check` says why.
 
+      - alert: RaftqNoProgress
+        # The node has already waited for five minutes. The range bridges the runs between two snoozes.
+        expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="no_progress"}[1m])) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} makes no progress; {{ $value }} tasks are waiting"
+          description: No task has ended, completed a step or reported progress. `raftq check` names one, and what it waits for.
+
+      - alert: RaftqScheduleSkipping
+        expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="schedule_skipping"}[1m])) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule of {{ $labels.queue }} keeps skipping its runs"
+          description: An earlier run does not start or does not end. `raftq check` says which, and why.
+
+      - alert: RaftqTasksExpiring
+        expr: max by (cluster, queue) (raftq_problems{kind="tasks_expiring"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most tasks of {{ $labels.queue }} expire before a worker starts them"
+          description: It has too few workers, or more tasks arrive than its limits allow.
+
       - alert: RaftqQueueBacklog
-        # The range bridges the runs between two snoozes of a queue.
+        # The range bridges short gaps in a backlog's growth.
         expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="queue_backlog"}[1m])) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} tasks of {{ $labels.queue }} have waited too long, or soon will"
-          description: Its workers are too few or too slow, its limit is too low, or it stays snoozed. `raftq check` says more.
+          description: Its workers are too few or too slow, or its limit is too low. `raftq check` says more.
 
       - alert: RaftqHighEventLoopDelay
         expr: histogram_quantile(0.9, sum by (cluster, instance, le) (rate(raftq_event_loop_delay_seconds_bucket[5m]))) > 0.1

@@ -146,6 +146,9 @@ ProblemKind: TypeAlias = Literal[
     "no_worker",  # a queue has ready tasks, and its last worker has ended or its pool has none
     "schedule_overdue",  # runs of schedules are due, and cannot be enqueued
     "workflows_blocked",  # workflows cannot continue without an operator, although they have not failed
+    "no_progress",  # tasks have been due for five minutes, and none has ended or made progress
+    "schedule_skipping",  # a schedule has skipped its runs for five minutes, because an earlier one does not end
+    "tasks_expiring",  # most tasks of a queue expire before a worker starts them
     "tasks_retrying",  # tasks keep failing, and will be retried
     "tasks_failed",  # tasks have failed permanently
     "queue_backlog",  # ready tasks wait too long, or soon will because their queue grows

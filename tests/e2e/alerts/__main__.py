@@ -21,7 +21,7 @@ import yaml
 from free_ports import free_address
 from raftq import Client, Insert
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq_cluster.service.diagnostics.stalled_workers import STALLED_MS
+from raftq_cluster.service.diagnostics.stalled_workers import PROGRESS_MS, STALLED_MS
 from tests.support.client.schedules import set_schedule
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.node import REPOSITORY
@@ -236,6 +236,25 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
     prometheus.fires("RaftqQueueBacklog", cluster=cluster, queue="/late")
 
 
+def stand_still(client: Client) -> None:
+    """Let work wait behind a snooze, and a schedule behind a run that never gets a worker."""
+    client.configure("/feed/poll", order="strict")
+    client.put_many([Insert("/feed/poll", number) for number in range(3)])
+    (task,) = client.claim("/feed/poll")
+    client.modify(changes=[task.change(delay="1h")])
+    set_schedule(client, "/feed/refresh", "10s", "acme", expires_ms=60_000)
+
+
+def miss_outcomes(prometheus: Prometheus, client: Client, still_since_s: float) -> None:
+    """Let tasks expire, and wait until the standstill has lasted long enough."""
+    client.put_many([Insert("/feed/push", number, expires="1s") for number in range(5)])
+    prometheus.fires("RaftqTasksExpiring", queue="/feed/push")
+    time.sleep(max(0, still_since_s + PROGRESS_MS / 1_000 - time.monotonic()))
+    prometheus.fires("RaftqNoProgress", queue="/feed/poll")
+    prometheus.fires("RaftqScheduleSkipping", queue="/feed/refresh")
+    assert not prometheus.has("RaftqNoProgress", queue="/paused")
+
+
 def fill_a_disk(prometheus: Prometheus, folder: Path, nodes: list[str]) -> None:
     """Let a node of a third cluster refuse tasks, because its disk is too full."""
     folder.mkdir()
@@ -299,6 +318,8 @@ def main() -> None:
         client = stack.enter_context(Client(bank.text_url()))
         fill(client)
         hold_back_tenants(client)
+        stand_still(client)
+        still_since_s = time.monotonic()
         nodes = [node.facts["http"] for each in (shop, bank) for node in each.nodes.values()]
         prometheus.watch(nodes)
         stack.enter_context(prometheus.running())
@@ -313,6 +334,7 @@ def main() -> None:
         lose_nodes(prometheus, shop, nodes[3:])
         shop.kill()
         prometheus.fires("RaftqClusterUnreachable", cluster=cluster)
+        miss_outcomes(prometheus, client, still_since_s)
         assert prometheus.fired == prometheus.names, prometheus.names - prometheus.fired
 
 

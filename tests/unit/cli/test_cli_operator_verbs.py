@@ -16,6 +16,7 @@ from raftq.cli.subcommands.tail import KINDS
 from raftq.errors import ConnectionLost, CursorExpired, Unavailable
 from raftq.wire.diagnosis import Problem, Worker
 from raftq.wire.events import Event, EventsReply, Kind, Percentiles, QueueDurations, TaskEventsReply
+from raftq.wire.groups import Group
 from raftq.wire.jobs import JobCounts
 from raftq.wire.membership import MovePrefixReply
 from raftq.wire.queue_settings import Settings
@@ -411,9 +412,18 @@ def test_check_ignores_dead_letter_queue_unless_named():
     assert check("--max-ready-age", "1m", "--queue", "emails/err", queues=[failed]).code == 2
 
 
-def test_check_ignores_tasks_that_are_held_back():
-    held_back = queue(ready=50, oldest_ready_at=0)
-    assert check("--max-ready", "0", "--max-ready-age", "1m", queues=[held_back]).code == 0
+@pytest.mark.parametrize(
+    ("reason", "code"),
+    [("rate", 2), ("max_running_per_group", 2), ("paused", 0), ("snoozed", 0), ("batch", 0)],
+)
+def test_check_applies_only_the_age_to_tasks_behind_a_limit(reason, code):
+    backlog = {"ready": 50, "oldest_ready_at": NOW_MS - 120_000}
+    group = Group(queue="emails", name="acme", running=0, code=reason, **backlog)
+    answers = {"queues": [queue(**backlog)], "groups": [group]}
+    assert check("--max-ready", "0", "--max-ready-age", "3m", **answers).code == 0
+    assert check("--warn-ready-age", "1m", "--max-ready-age", "3m", **answers).code == min(code, 1)
+    ran = check("--max-ready-age", "1m", **answers)
+    assert (ran.code, "waited for 2m00s behind a limit" in ran.out) == (code, code > 0)
 
 
 def test_check_uses_short_default_timeout():

@@ -1,6 +1,7 @@
 """Tasks that take all slots of their workers or of a limit and do not end, and backlogs behind limits."""
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.diagnostics.problems import LATE_MS, find_problems
 from raftq_cluster.service.diagnostics.stalled_workers import STALLED_MS
+from raftq_cluster.service.events.tally import MAX_QUEUES
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.service import Service
 
@@ -243,4 +245,48 @@ async def test_backlog_is_reported_if_every_run_snoozes_the_queue(node: Node) ->
         part = {"id": task.id, "version": task.version, "delay_ms": 20_000, "snooze": "queue"}
         await ask(node.service, "modify", claimant="w", changes=[part])
     (problem,) = (await find_problems(node.service))[1]
-    assert (problem.kind, problem.tasks, "snoozed" in problem.why) == ("queue_backlog", 26, True)
+    assert (problem.kind, problem.tasks, "snoozed" in problem.why) == ("no_progress", 26, True)
+
+
+async def stand_still(node: Node) -> None:
+    """Let a plain task wait for a while behind one that is postponed."""
+    await ask(node.service, "configure", pattern="/pdf", order="strict")
+    await node.put("/pdf", "p1", "p2")
+    _, (claimed,) = await node.service.run([claim("/pdf")])
+    await node.service.run([modify(changes=[change(*claimed.tasks, arrival=op.DELAY, ms=HOUR_MS)])])
+    assert await node.problems_after(2 * LATE_MS) == [("no_progress", "/pdf")]
+
+
+async def test_outcome_problems_are_hidden_from_a_client_that_may_not_read_them(node: Node) -> None:
+    await node.put("/sms", *"abc", expires_ms=3 * LATE_MS, delay_ms=3 * LATE_MS)
+    await stand_still(node)
+    await node.problems_after(5 * LATE_MS)
+    assert await node.problems_after(1_000) == [("no_progress", "/pdf"), ("tasks_expiring", "/sms")]
+    for queue in ("/pdf", "/sms"):
+        reader = AuthorizedService(node.service, Principal("eve", parse_grants([f"read:{queue}"])))
+        assert [it.queue for it in (await find_problems(reader))[1]] == [queue]
+    assert await node.problems_after(LATE_MS, "/sms") == []
+
+
+async def test_no_progress_spares_a_node_that_has_just_replayed_its_log(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await stand_still(node)
+    status = node.service.cluster()
+    members = [member._replace(up_ms=LATE_MS - 1) for member in status.members]
+    monkeypatch.setattr(Service, "cluster", lambda _: replace(status, members=tuple(members)))
+    assert await node.problems_after(0) == []
+
+
+async def test_no_progress_spares_a_queue_whose_last_end_is_forgotten(node: Node) -> None:
+    await stand_still(node)
+    await node.put("/pdf", "healthy", group="other")
+    await node.service.run([claim("/pdf"), modify(deletes=[op.Target("healthy", 1)])])
+    for first in range(0, MAX_QUEUES, 100):
+        node.backend.clock_ms += 1_000
+        names = [f"q{number}" for number in range(first, first + 100)]
+        await node.service.run(
+            [modify(inserts=[op.Insert(it, it, op.DELAY, HOUR_MS) for it in names])]
+        )
+    assert await node.problems_after(1_000) == []
+    assert await node.problems_after(LATE_MS) == [("no_progress", "/pdf")]

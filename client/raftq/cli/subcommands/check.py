@@ -8,6 +8,7 @@ With ``--against``, the command checks something else and reports it in the same
 unfinished jobs (see ``replay_check``).
 """
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -40,6 +41,8 @@ UNKNOWN: Final = 3
 _STATUS_NAMES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 TIMEOUT_S: Final = 2.0  # short, because monitoring systems time out quickly and check again soon
 _MAX_QUEUES: Final = 100_000
+_MAX_LIMITED_QUEUES: Final = 100  # whose groups are listed, with a request for each
+_MAX_GROUPS: Final = 1_000
 MAX_CLOCK_OFFSET_MS: Final = 10_000  # warn if the cluster's time and the local clock differ by more
 # The most problems to list, because monitoring systems truncate long output.
 MAX_FINDINGS: Final = 10
@@ -107,7 +110,7 @@ class CheckSubcommand(Subcommand):
 @click.option(
     "--max-ready-age",
     type=DURATION,
-    help="Critical if a task has waited longer than this for a worker.",
+    help="Critical if a task has waited longer than this for a worker or a limit.",
 )
 @click.option(
     "--warn-ready",
@@ -117,7 +120,7 @@ class CheckSubcommand(Subcommand):
 @click.option(
     "--warn-ready-age",
     type=DURATION,
-    help="Warning if a task has waited longer than this for a worker.",
+    help="Warning if a task has waited longer than this for a worker or a limit.",
 )
 @click.option(
     "--against",
@@ -244,8 +247,9 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
     findings += _check_time(cluster_ms)
     # Failed tasks stay until an operator handles them, so dead-letter queues count only if --queue names them.
     checked = [queue for queue in stats if queues or role_of(queue.name) != "dead_letter"]
+    waits_ms = _waits_at_limits(client, checked, cluster_ms, thresholds)
     for queue in checked:
-        findings += _check_queue(queue, cluster_ms, thresholds)
+        findings += _check_queue(queue, cluster_ms, waits_ms.get(queue.name, 0), thresholds)
     ready = sum(queue.ready for queue in checked)
     summary = [f"{cluster.leader} leads", f"queues: {len(stats)}, ready tasks: {ready}"]
     return Report(findings, "; ".join(summary + cluster.notes))
@@ -370,7 +374,36 @@ def _check_time(cluster_ms: int) -> Iterator[Finding]:
         )
 
 
-def _check_queue(queue: "Queue", now_ms: int, thresholds: Thresholds) -> Iterator[Finding]:
+def _waits_at_limits(
+    client: "Client", queues: list["Queue"], now_ms: int, thresholds: Thresholds
+) -> dict[str, int]:
+    """Return the longest wait in ms of each queue that holds tasks back and may exceed a threshold of age."""
+    ages_s = (thresholds["max_ready_age"], thresholds["warn_ready_age"])
+    cutoff = now_ms - 1_000 * min((age for age in ages_s if age is not None), default=math.inf)
+    held_back = sorted(
+        (queue.oldest_ready_at, queue.name)
+        for queue in queues
+        if queue.oldest_ready_at is not None
+        and queue.oldest_ready_at < cutoff
+        and queue.ready > queue.claimable
+        and role_of(queue.name) == "work"
+        and not queue.paused
+    )
+    waits_ms = {}
+    for _, name in held_back[:_MAX_LIMITED_QUEUES]:
+        times = [
+            group.oldest_ready_at
+            for group in client.groups(name, limit=_MAX_GROUPS)
+            if group.oldest_ready_at is not None
+            and group.code not in ("paused", "snoozed", "batch")
+        ]
+        waits_ms[name] = now_ms - min(times, default=now_ms)
+    return waits_ms
+
+
+def _check_queue(
+    queue: "Queue", now_ms: int, limited_ms: int, thresholds: Thresholds
+) -> Iterator[Finding]:
     """Yield the findings for a queue that exceeds the thresholds, only for the highest severity."""
     age_ms = 0 if queue.claimable_since is None else max(0, now_ms - queue.claimable_since)
     for severity, max_ready, max_age_s in (
@@ -384,6 +417,11 @@ def _check_queue(queue: "Queue", now_ms: int, thresholds: Thresholds) -> Iterato
         if too_old:
             yield Finding(
                 severity, f"{queue.name} has a task claimable for {format_duration(age_ms)}"
+            )
+        elif too_old := max_age_s is not None and limited_ms > max_age_s * 1_000:
+            age = format_duration(limited_ms)
+            yield Finding(
+                severity, f"{queue.name} has a task that has waited for {age} behind a limit"
             )
         if too_many or too_old:
             return

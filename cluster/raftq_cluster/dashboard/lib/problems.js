@@ -14,6 +14,7 @@ const target = ({ kind, queue: name, error }) => {
   if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
   if (kind === 'workers_stalled') return [queuePage(name, 'running'), 'View tasks']
   if (kind === 'schedule_overdue') return [schedulesPage({ path: appOf(name) }), 'View schedules']
+  if (kind === 'schedule_skipping') return [schedulesPage({ path: name }), 'View schedules']
   if (kind === 'no_worker') return ['workers.html', 'View workers']
   if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
   if (kind === 'workflows_blocked') return [queuePage(name, 'suspended'), 'View tasks']
@@ -21,9 +22,9 @@ const target = ({ kind, queue: name, error }) => {
 }
 
 function extent({ kind, tasks: n, since }) {
-  if (!n || kind === 'schedule_overdue') return !!since && `, for ${formatDuration(now() - since)}`
+  if (!n || ['schedule_overdue', 'tasks_expiring'].includes(kind)) return !!since && `, for ${formatDuration(now() - since)}`
   if (['queue_backlog', 'queue_paused'].includes(kind)) return `: ${waiting(n)}, latency ${formatDuration(now() - since)}`
-  return `: ${['no_worker', 'workers_stalled'].includes(kind) ? waiting(n) : tasks(n)} since ${formatTime(since, now(), false)}`
+  return `: ${['no_worker', 'workers_stalled', 'no_progress'].includes(kind) ? waiting(n) : tasks(n)} since ${formatTime(since, now(), false)}`
 }
 
 // A command that selects tasks by their error would repeat the error. The dashboard has buttons for the same actions.

@@ -6,7 +6,8 @@ node also writes an empty entry, to test whether the log still commits.
 
 ``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, full memory and disks from
 ``capacity_problems``, failing tasks from ``task_problems``, and stuck workflows from ``workflow_problems`` and
-``held_slots``. ``stalled_workers`` finds hung tasks. The rest of this module finds the problems of queues.
+``held_slots``. ``stalled_workers`` finds hung tasks, and ``outcome_problems`` work that does not get done for any other
+reason. The rest of this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -28,6 +29,7 @@ from raftq_cluster.service.diagnostics.capacity_problems import capacity_problem
 from raftq_cluster.service.diagnostics.held_slots import held_slot_problems
 from raftq_cluster.service.diagnostics.local_reads import read
 from raftq_cluster.service.diagnostics.node_problems import commit_problems, node_problems
+from raftq_cluster.service.diagnostics.outcome_problems import outcome_problems
 from raftq_cluster.service.diagnostics.task_problems import (
     MAX_FAILURES,
     MAX_PROBLEMS_PER_KIND,
@@ -47,7 +49,7 @@ from raftq_cluster.service.diagnostics.waiting_reasons import (
     worker_reason,
 )
 from raftq_cluster.service.diagnostics.workflow_problems import workflow_problems
-from raftq_cluster.service.events.trends import RECENT_STEPS, keeps_growing
+from raftq_cluster.service.events.trends import keeps_growing
 from raftq_cluster.service.refusals import Refusal
 
 LATE_MS: Final = 300_000  # a queue is late if a task has been claimable for longer
@@ -97,12 +99,14 @@ async def find_problems(
         *await task_problems(service, status, now_ms, only, explained),
         *await stalled_workers.worker_stalls(service, claimable, now_ms),
         *await stalled_workers.limit_stalls(service, active, now_ms),
-        *await stalled_workers.schedule_stalls(service, now_ms, only),
         *stuck,
         *await held_slot_problems(service, answer.value, now_ms, only),
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
     ]
+    # Dead letters of the last hour do not explain why nothing ends now.
+    reported = {it.queue for it in problems if it.kind != "tasks_failed"}
+    problems += await outcome_problems(service, now_ms, only, reported)
     return answer.index, sorted(problems, key=urgency)
 
 
@@ -183,7 +187,7 @@ async def _late_queue_problems(
             await service.wait_for_slot()
             series, since = statistics.series(queue.name), oldest
             is_behind = keeps_growing(series, now_ms - oldest)
-            if is_behind or (queue.snoozed_until and not any(series.done[-RECENT_STEPS:])):
+            if is_behind:
                 reason = await limit_reason(service, queue, now_ms)
         if reason:
             what, why = f"The latency of {queue.name} is high", ""

@@ -1,4 +1,4 @@
-"""Report hung tasks that hold all slots of their workers, of a concurrency limit, or of a schedule without overlap.
+"""Report hung tasks that hold all slots of their workers or of a concurrency limit.
 
 A task *hangs* if it has been claimed for ``STALLED_MS``, unless it is a job within its timeout or with recent progress.
 That is only a warning, because the node cannot tell it from a long task. Suspended workflows are not claimed.
@@ -9,34 +9,27 @@ about the queue that holds most of the slots, because the waiting queues are not
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from typing import Final
 
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.jobs import FUNCTION_HEADER
-from raftq.wire.names import schedules_queue
 from raftq.wire.printable import printable
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import headers_of, schedule_of
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
-from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.held_slots import exhausted_limits, has_concurrency_limit
-from raftq_cluster.service.diagnostics.local_reads import queue_stats, read
+from raftq_cluster.service.diagnostics.local_reads import queue_stats
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
 from raftq_cluster.service.diagnostics.waiting_reasons import (
-    MAX_CLAIMED_TASKS,
     and_more,
     claimed_tasks,
 )
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.protocol.responses import decode_headers
-from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.schedules.runs import task_key
-from raftq_cluster.service.schedules.stored import UNREADABLE, decode_schedule
 
 STALLED_MS: Final = 60_000
 PROGRESS_MS: Final = 300_000  # a job does not hang for this long after it has reported progress
@@ -63,7 +56,7 @@ async def worker_stalls(
     problems = []
     for names, waiting in list(served_by.items())[:MAX_PROBLEMS_PER_KIND]:
         held = [task for task in running if task.claimant in names]
-        if not held or not all(_hangs(node, busy[task.queue], task, now_ms) for task in held):
+        if not held or not all(hangs(node, busy[task.queue], task, now_ms) for task in held):
             continue
         ((holder, _),) = Counter(task.queue for task in held).most_common(1)
         if await service.allows(READ, holder):
@@ -72,7 +65,9 @@ async def worker_stalls(
             largest = max(waiting, key=lambda queue: queue.claimable)
             why = f"It has {len(own):,} of the workers' {len(held):,} running tasks."
             why += f" Tasks of {largest.name}{and_more(waiting)} cannot start."
-            problems.append(_problem(node, own, what, why, sum(it.claimable for it in waiting)))
+            problems.append(
+                stall_problem(node, own, what, why, sum(it.claimable for it in waiting))
+            )
     return problems
 
 
@@ -83,49 +78,28 @@ async def limit_stalls(
     problems = []
     for queue in [it for it in queues if it.claimed and has_concurrency_limit(it)][:MAX_QUEUES]:
         running = await claimed_tasks(service, queue)
-        hung = [task for task in running if _hangs(service, queue, task, now_ms)]
+        hung = [task for task in running if hangs(service, queue, task, now_ms)]
         holders = await exhausted_limits(service, queue, hung)
         if limits := sorted([it for it in holders if it.ready], key=lambda it: -it.ready):
             what = f"Tasks of {queue.name} hold its concurrency limit and do not end"
             why = f"Its {limits[0].text}, and they hold all slots of {limits[0].owner}{and_more(limits)}."
             hung = [task for limit in limits for task in holders[limit]]
-            problems.append(_problem(service, hung, what, why, sum(it.ready for it in limits)))
+            problems.append(stall_problem(service, hung, what, why, sum(it.ready for it in limits)))
     return problems[:MAX_PROBLEMS_PER_KIND]
 
 
-async def schedule_stalls(service: ServiceApi, now_ms: int, only: Collection[str]) -> list[Problem]:
-    """Return a problem for each function whose schedules skip runs because of a hung one."""
-    query = Tasks("", "", (), MAX_CLAIMED_TASKS, omit_values=True, state="claimed", schedule="")
-    runs, problems = await read(service, query), []
-    names = {run.queue for run in runs if not only or run.queue in only}
-    for queue in [it for it in await queue_stats(service, *names) if not it.paused][:MAX_QUEUES]:
-        hung = [it for it in runs if it.queue == queue.name and _hangs(service, queue, it, now_ms)]
-        if hung := [run for run in hung if await _blocks_schedule(service, run, now_ms)]:
-            what = f"Scheduled runs of {queue.name} do not end"
-            why = "Their schedules allow no overlap, so the next runs are skipped."
-            problems.append(_problem(service, hung, what, why, len(hung)))
-    return problems[:MAX_PROBLEMS_PER_KIND]
-
-
-async def _blocks_schedule(service: ServiceApi, run: TaskRow, now_ms: int) -> bool:
-    key = task_key(run.queue, schedule_of(run.optional).partition(" ")[2])
-    query = Tasks(schedules_queue(run.queue), "", (), 1, omit_values=False, key=key)
-    with suppress(Refusal, *UNREADABLE):  # an unreadable schedule is a problem of its own
-        for row in await read(service.with_permissions(READ, query.queue), query):
-            schedule = decode_schedule(row.data)
-            is_due = (schedule.next_ms(run.created) or now_ms) < now_ms
-            return is_due and not (schedule.overlap or schedule.paused)
-    return False
-
-
-def _hangs(service: ServiceApi, queue: QueueStats, task: TaskRow, now_ms: int) -> bool:
+def hangs(service: ServiceApi, queue: QueueStats, task: TaskRow, now_ms: int) -> bool:
+    """Return whether a claimed task counts as hung."""
     claimed_at, progressed_at = service.events().activity(task.id)
     # A change of a plain task is no progress, because other protocols renew leases with it.
     has_progress = task.kind and progressed_at > max(claimed_at, now_ms - PROGRESS_MS)
     return not has_progress and now_ms - claimed_at >= max(STALLED_MS, queue.timeout_ms)
 
 
-def _problem(service: ServiceApi, hung: list[TaskRow], what: str, why: str, count: int) -> Problem:
+def stall_problem(
+    service: ServiceApi, hung: list[TaskRow], what: str, why: str, count: int
+) -> Problem:
+    """Return the problem that names the oldest of these hung tasks, for which ``count`` tasks wait."""
     activity = service.events().activity
     oldest = sorted(hung, key=lambda task: (activity(task.id), task.id))[:MAX_NAMED]
     function = _adapter_function(oldest[0])

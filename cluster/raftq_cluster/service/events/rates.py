@@ -7,7 +7,7 @@ The counts come from events, so a restarted node recovers them as it replays its
 - by step of 15 s, for the last hour. ``trends`` finds failing and growing queues in these series.
 - in total since the node started, for the metrics.
 
-The same events also fill ``durations`` and the periods of ``releases``.
+The same events also fill ``durations``, ``outcomes`` and the periods of ``releases``.
 
 Times named ``at`` or ``since`` are log times in ms; a step's number is ``at // STEP_MS``. A *row* is a list with one
 count for each kind of event in ``_COUNTED``.
@@ -24,6 +24,7 @@ from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
 from raftq_cluster.service.events.durations import Durations, sum_of_arrays
 from raftq_cluster.service.events.failure_runs import FailureRun
+from raftq_cluster.service.events.outcomes import Outcomes
 from raftq_cluster.service.events.releases import Period, update_periods
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
@@ -92,10 +93,11 @@ def _start_of_row(step: int) -> int:
 class QueueHistory:
     """What the node remembers about the recent work of one queue."""
 
-    __slots__ = ("failing_since", "periods", "retried_in_a_row", "run", "series")
+    __slots__ = ("failing_since", "outcomes", "periods", "retried_in_a_row", "run", "series")
 
-    def __init__(self, step: int) -> None:
+    def __init__(self, step: int, ended_at: int = 0) -> None:
         self.series = Series(step)
+        self.outcomes = Outcomes(ended_at)
         # The number of ``RETRIED`` events since the last ``DONE``, and the time of the first. ``FAILED`` events do not
         # count, because their tasks show in the dead-letter queue.
         self.retried_in_a_row = 0
@@ -140,6 +142,7 @@ class WorkRates:
         self._histories = Lru[str, QueueHistory](MAX_QUEUES)
         # By queue. ``tally`` shares this dict, to see which queues have statistics already.
         self.histories = self._histories.entries
+        self.forgotten_at = 0  # the latest time at which a task may have ended in any other queue
         self._series_of_all = Series(0)
         self._totals: dict[str, list[int]] = {}  # a row for each queue, since the node started
         self._durations = Durations()
@@ -186,6 +189,8 @@ class WorkRates:
             if any(row):
                 rows[queue] = row
                 self._add_to_queue(at, queue, row, tally.workers)
+            if history := self.histories.get(queue):
+                history.outcomes.add(at, tally)
         if not rows:
             return
         total = _sum_of_rows(rows.values())
@@ -243,10 +248,12 @@ class WorkRates:
     def _add_to_queue(self, at: int, queue: str, row: list[int], workers: Iterable[str]) -> None:
         self._totals[queue] = list(map(operator.add, self._totals.get(queue, _ZERO_COUNTS), row))
         if queue == OTHERS:
+            self.forgotten_at = at
             return
-        history = self.histories.get(queue) or QueueHistory(at // STEP_MS)
+        history = self.histories.get(queue) or QueueHistory(at // STEP_MS, self.forgotten_at)
         history.add(at, row, workers)
-        self._histories.put(queue, history)
+        for evicted in self._histories.put(queue, history).values():
+            self.forgotten_at = max(self.forgotten_at, evicted.outcomes.ended_at)
 
 
 def _counts_of_busiest(rows: dict[str, list[int]]) -> dict[str, Counts]:

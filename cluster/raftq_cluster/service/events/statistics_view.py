@@ -6,6 +6,7 @@ from raftq.wire.events import DurationsReply, DurationsRequest, SeriesReply
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.permissions import READ, Grants, allows
 from raftq_cluster.service.events.feed import EventFeed
+from raftq_cluster.service.events.outcomes import Outcomes
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
 from raftq_cluster.service.events.releases import Period
 from raftq_cluster.service.events.trends import (
@@ -60,6 +61,26 @@ class StatisticsView:
         throughputs = growing_queues(self._rates_at(now_ms), now_ms)
         return {
             name: throughput for name, throughput in throughputs.items() if self._may_read(name)
+        }
+
+    @property
+    def complete_since(self) -> int:
+        """The time since which this node has missed no event."""
+        return self._feed.restarted_at
+
+    def outcomes(self, queue: str) -> Outcomes:
+        """Return the recent outcomes of a queue. The caller must check read permission on it."""
+        rates = self._rates_at(self._now_ms())
+        history = rates.histories.get(queue)
+        return history.outcomes if history else Outcomes(rates.forgotten_at)
+
+    def expiring(self) -> dict[str, tuple[int, int]]:
+        """Return the queues whose tasks mostly expire, each with how many have lately expired and ended."""
+        now_ms = self._now_ms()
+        return {
+            name: counts
+            for name, history in self._rates_at(now_ms).histories.items()
+            if (counts := history.outcomes.mostly_expired(now_ms)) and self._may_read(name)
         }
 
     def releases(self) -> dict[str, list[Period]]:

@@ -11,6 +11,7 @@ from typing import Final
 
 from raftq.wire.events import OTHERS
 from raftq_cluster.core import events as ev
+from raftq_cluster.core.handlers.expiry import EXPIRY_REASON
 
 MAX_QUEUES: Final = 1_000  # queues for which ``rates`` and ``durations`` keep statistics
 MAX_NEW_QUEUES: Final = 100  # new queues admitted each second once MAX_QUEUES is reached
@@ -18,6 +19,7 @@ MAX_CLAIMED: Final = 100_000  # running tasks whose claim time is remembered
 _PRUNE_MS: Final = 60_000  # how often the progress of tasks without a known claim is forgotten
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
 _BATCH_SIZE: Final = ev.Event._fields.index("batch_size")
+_ERROR: Final = ev.Event._fields.index("error")
 _FAILURES: Final = frozenset({ev.RETRIED, ev.FAILED})
 # The events that tell how long a task ran. A workflow's run ends with ``RELEASED`` when it begins to wait.
 _ENDS_RUN: Final = _FAILURES | {ev.DONE, ev.RELEASED}
@@ -28,10 +30,20 @@ _ENDS_CLAIM: Final = _ENDS_RUN | {ev.MOVED, ev.DELETED, ev.COLLECTED}
 class QueueTally:
     """The events of a queue: how many of each kind, how long its tasks waited and ran, and which workers had them."""
 
-    __slots__ = ("batch_sizes", "counts", "ran_ms", "waited_ms", "workers")
+    __slots__ = (
+        "batch_sizes",
+        "counts",
+        "expired",
+        "interrupted",
+        "ran_ms",
+        "waited_ms",
+        "workers",
+    )
 
     def __init__(self) -> None:
         self.counts = [0] * _KIND_COUNT  # indexed by kind
+        self.expired = 0  # tasks that no worker has started in time
+        self.interrupted = 0  # running tasks that were cancelled, or ended by another client
         self.waited_ms: list[int] = []
         self.ran_ms: list[int] = []
         self.batch_sizes: list[int] = []
@@ -78,6 +90,10 @@ class Tally:
                     tally.ran_ms.append(now_ms - began_ms)
                     if kind in _FAILURES:
                         tally.workers[event[4]] = None
+                elif began_ms is not None:
+                    tally.interrupted += 1
+                elif len(event) > _ERROR and event[_ERROR] == EXPIRY_REASON:
+                    tally.expired += 1
             elif kind == ev.CHANGED:
                 self.note_progress(now_ms, [event[2]])
         if len(claimed_at) > MAX_CLAIMED:

@@ -1,0 +1,253 @@
+"""Report work that does not get done, whatever the cause: no progress, skipped runs of a schedule, and expiry.
+
+A queue makes *no progress* if tasks have been due throughout ``PROGRESS_MS``, no task has ended meanwhile, and none that
+has started advances (``task_progress``). The rule is about the whole queue, so one failing tenant does not trigger it
+while others are served. A node counts only the time for which it has seen the events.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Final
+
+from raftq.wire.command_line import command_line
+from raftq.wire.diagnosis import Problem
+from raftq.wire.names import role_of, schedules_queue
+from raftq_cluster.core.field_types import WORKFLOW, is_started, schedule_of
+from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
+from raftq_cluster.core.permissions import READ
+from raftq_cluster.core.queries import Groups, StuckQueues, Tasks
+from raftq_cluster.core.tables.rates import parse_rate
+from raftq_cluster.core.tables.task_state import state_of
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.local_reads import queue_stats, read
+from raftq_cluster.service.diagnostics.stalled_workers import (
+    MAX_QUEUES,
+    PROGRESS_MS,
+    hangs,
+    stall_problem,
+)
+from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
+from raftq_cluster.service.diagnostics.task_progress import ProgressChecker, allowed_ms
+from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules.runs import task_key
+from raftq_cluster.service.schedules.stored import UNREADABLE, decode_schedule
+
+MAX_READ: Final = 1_000  # queues, groups of a queue, or tasks in one state
+MAX_EXAMINED: Final = 100  # started workflows of a function, or old runs of schedules
+_INTENDED_WAITS: Final = ("paused", "batch", "rate", "rate_per_group")
+
+
+async def outcome_problems(
+    service: ServiceApi, now_ms: int, only: Collection[str], explained: Collection[str]
+) -> list[Problem]:
+    """Return the problems of all queues, or of ``only`` these. ``explained`` has those whose standstill is reported."""
+    check = _Check(service, now_ms, only)
+    stalls = await check.hung_runs()
+    explained = {*explained, *(it.queue for it in stalls)}
+    standstills = await check.standstills(explained)
+    skips = await check.skipping_schedules({*explained, *(it.queue for it in standstills)})
+    kinds = (stalls, standstills, skips, await check.expiring_queues())
+    return [problem for problems in kinds for problem in problems[:MAX_PROBLEMS_PER_KIND]]
+
+
+class _Check:
+    """One client's check at one log time."""
+
+    def __init__(self, service: ServiceApi, now_ms: int, only: Collection[str]) -> None:
+        self._service, self._now_ms, self._only = service, now_ms, only
+        self._statistics = service.events().statistics()
+        # A restarted node replays old events, but workers could do nothing while the cluster was down.
+        status = service.cluster()
+        started = [now_ms - it.up_ms for it in status.members if it.id == status.node and it.up_ms]
+        self._watched_since = max([self._statistics.complete_since, *started])
+
+    def _is_wanted(self, queue: str) -> bool:
+        return role_of(queue) == "work" and (not self._only or queue in self._only)
+
+    async def standstills(self, explained: Collection[str]) -> list[Problem]:
+        """Report the queues that make no progress."""
+        queues = [
+            queue
+            for queue in await read(self._service, StuckQueues(self._now_ms + 1, MAX_READ))
+            if self._is_wanted(queue.name)
+            and queue.name not in explained
+            and self._idle_since(queue) <= self._now_ms - PROGRESS_MS
+        ]
+        checker = ProgressChecker(self._service, self._now_ms)
+        problems = [await self._standstill(queue, checker) for queue in queues[:MAX_QUEUES]]
+        return [problem for problem in problems if problem]
+
+    def _idle_since(self, queue: QueueStats) -> int:
+        """Return since when some task of a queue should have ended, if any was due."""
+        outcomes = self._statistics.outcomes(queue.name)
+        since = max(self._watched_since, outcomes.ended_at)
+        # If these tasks do not get a worker, that is a ``queue_backlog``.
+        is_about_to_run = queue.woken or (queue.claimable and not outcomes.tried_at)
+        if queue.paused or queue.batch_due_at or is_about_to_run:
+            return self._now_ms
+        # The first job after a pause or a long wait needs its time.
+        return since if queue.snoozed_until else max(since, outcomes.tried_at)
+
+    async def _standstill(self, queue: QueueStats, checker: ProgressChecker) -> Problem | None:
+        if not (overdue := await self._overdue_groups(queue)):
+            return None
+        has_suspended = (queue.running or 0) > queue.claimed
+        states = ("claimed", "suspended", "retrying") if has_suspended else ("claimed",)
+        started = [task for state in states for task in await self._tasks(queue, state)]
+        if has_workflows := has_suspended or any(task.kind == WORKFLOW for task in started):
+            started = sorted(started, key=lambda task: -task.modified)[:MAX_EXAMINED]
+        if (stuck := await checker.stuck_among(queue, started)) is None:
+            return None
+        names = {group.name for group in overdue}
+        if has_workflows:  # those that sleep or await a signal are meant to keep their slots
+            is_full = 0 < (queue.max_running or 0) <= (queue.running or queue.claimed)
+            if not (stuck := [task for task in stuck if is_full or task.group in names]):
+                return None
+        if not (examples := stuck or await self._tasks(queue, "ready")):
+            return None
+        example = min(examples, key=lambda task: (task.group not in names, task.created))
+        reason = await reason_of(self._service, example, self._now_ms)
+        return Problem(
+            kind="no_progress",
+            what=f"{queue.name} makes no progress",
+            why=f"Tasks are due, but none ends. For example, {example.id}: {reason.text}.",
+            do=f"see what holds it up: {command_line('raftq get', example.id)}",
+            since=min(overdue.values()),
+            tasks=sum(group.ready for group in overdue),
+            queue=queue.name,
+        )
+
+    async def _overdue_groups(self, queue: QueueStats) -> dict[GroupStats, int]:
+        """Return the groups that have had due work for too long while nothing has ended, and since when."""
+        groups: list[GroupStats] = await read(self._service, Groups(queue.name, MAX_READ))
+        groups = [it for it in groups if it.ready and not _is_paused(it)]
+        has_snooze = queue.snoozed_until or any(group.pause for group in groups)
+        behind_snooze = await self._due_behind_snoozes(queue) if has_snooze else {}
+        idle_since, overdue = self._idle_since(queue), {}
+        for group in groups:
+            due = group.oldest_ready_at
+            if queue.snoozed_until or group.pause:
+                due = behind_snooze.get(group.name, due if group.ready > 1 else None)
+            since = max(idle_since, due or self._now_ms)
+            if self._now_ms - since > _allowed_wait_ms(queue, group):
+                overdue[group] = since
+        return overdue
+
+    async def _due_behind_snoozes(self, queue: QueueStats) -> dict[str, int]:
+        """Return since when each group has had due work, apart from the one job that polls for it or for the queue."""
+        tried_at = self._statistics.outcomes(queue.name).tried_at or self._now_ms
+        polled, due = set[str | None](), dict[str, int]()
+        for task in sorted(await self._tasks(queue, "ready"), key=lambda task: task.created):
+            scope = None if queue.snoozed_until else task.group
+            # Each snooze resets a task's ``at``, so tasks that take turns never look old.
+            since = min(task.at, max(task.created, tried_at)) if task.claims else task.at
+            if task.claims and scope not in polled:
+                polled.add(scope)
+            else:
+                due[task.group] = min(since, due.get(task.group, since))
+        return due
+
+    async def _tasks(self, queue: QueueStats, state: str) -> list[TaskRow]:
+        query = Tasks(queue.name, "", (), MAX_READ, omit_values=True, state=state)
+        return list(await read(self._service, query))
+
+    async def hung_runs(self) -> list[Problem]:
+        """Report the functions whose schedules skip runs because of a hung one, which is clear before ``PROGRESS_MS``."""
+        problems = []
+        for queue, runs in await self._open_runs("claimed"):
+            hung = [run for run in runs if hangs(self._service, queue, run, self._now_ms)]
+            if hung := [run for run in hung if await self._skipped_since(run) < self._now_ms]:
+                what = f"Scheduled runs of {queue.name} do not end"
+                why = "Their schedules allow no overlap, so the next runs are skipped."
+                problems.append(stall_problem(self._service, hung, what, why, len(hung)))
+        return problems
+
+    async def skipping_schedules(self, explained: Collection[str]) -> list[Problem]:
+        """Report the functions with a schedule that has skipped its runs for ``PROGRESS_MS``."""
+        cutoff, problems = self._now_ms - PROGRESS_MS, list[Problem]()
+        if self._watched_since > cutoff:
+            return problems
+        checker = ProgressChecker(self._service, self._now_ms)
+        for queue, runs in await self._open_runs(""):
+            # A failing run is retried at each scheduled time, so none is skipped.
+            old = [run for run in runs if run.created <= cutoff and not run.err]
+            for run in [] if queue.name in explained else old[:MAX_EXAMINED]:
+                since = await self._skipped_since(run)
+                if since <= cutoff and (problem := await self._skip(queue, run, since, checker)):
+                    problems.append(problem)
+                    break
+        return problems
+
+    async def _skip(
+        self, queue: QueueStats, run: TaskRow, since: int, checker: ProgressChecker
+    ) -> Problem | None:
+        """Return the problem of a run that holds up its schedule, unless it makes progress or is meant to wait."""
+        is_queued = state_of(run, self._now_ms) == "waiting" and not is_started(run.optional)
+        if not (is_queued or await checker.stuck_among(queue, [run])):
+            return None
+        reason = await reason_of(self._service, run, self._now_ms)
+        if reason.code in _INTENDED_WAITS:
+            return None
+        return Problem(
+            kind="schedule_skipping",
+            what=f"A schedule of {queue.name} keeps skipping its runs",
+            why=f"Its run {run.id} has not ended: {reason.text}.",
+            do=reason.do or f"see what holds it up: {command_line('raftq get', run.id)}",
+            since=since,
+            queue=queue.name,
+        )
+
+    async def _open_runs(self, state: str) -> Sequence[tuple[QueueStats, list[TaskRow]]]:
+        """Return the scheduled runs of each function that is not paused, the oldest first."""
+        query = Tasks("", "", (), MAX_READ, omit_values=True, state=state, schedule="")
+        runs = defaultdict[str, list[TaskRow]](list)
+        for run in sorted(await read(self._service, query), key=lambda run: run.created):
+            runs[run.queue].append(run)
+        queues = await queue_stats(self._service, *filter(self._is_wanted, runs))
+        return [(queue, runs[queue.name]) for queue in queues if not queue.paused][:MAX_QUEUES]
+
+    async def _skipped_since(self, run: TaskRow) -> int:
+        """Return the first time of a run's schedule after it, if the run prevents new ones; otherwise now."""
+        key = task_key(run.queue, schedule_of(run.optional).partition(" ")[2])
+        query = Tasks(schedules_queue(run.queue), "", (), 1, omit_values=False, key=key)
+        is_in_progress = state_of(run, self._now_ms) == "running" or is_started(run.optional)
+        with suppress(Refusal, *UNREADABLE):  # an unreadable schedule is a problem of its own
+            for row in await read(self._service.with_permissions(READ, query.queue), query):
+                schedule = decode_schedule(row.data)
+                gives_way = schedule.overlap and (is_in_progress or schedule.last_job != run.id)
+                if not (gives_way or schedule.paused):
+                    return schedule.next_ms(run.created) or self._now_ms
+        return self._now_ms
+
+    async def expiring_queues(self) -> list[Problem]:
+        """Report the queues whose tasks mostly expire, unless an operator has paused their largest group."""
+        problems = []
+        counts = self._statistics.expiring()
+        for name in list(filter(self._is_wanted, counts))[:MAX_QUEUES]:
+            if not any(map(_is_paused, await read(self._service, Groups(name)))):
+                expired, ended = counts[name]
+                problem = Problem(
+                    kind="tasks_expiring",
+                    what=f"Most tasks of {name} expire",
+                    why=f"No worker has started {expired:,} of the last {expired + ended:,} in time.",
+                    do="start more workers, raise the limits or expires, or enqueue less",
+                    tasks=expired,
+                    queue=name,
+                )
+                problems.append(problem)
+        return problems
+
+
+def _is_paused(group: GroupStats) -> bool:
+    return group.pause is not None and not group.pause.is_snooze
+
+
+def _allowed_wait_ms(queue: QueueStats, group: GroupStats) -> int:
+    """Return how long a group may wait without any end: for its next rate token, and then for one run."""
+    if queue.snoozed_until:
+        return PROGRESS_MS
+    rates = (queue.rate, (group.plan.rate if group.plan else None) or queue.rate_per_group)
+    spacing_us = max((parse_rate(rate).spacing_us for rate in rates if rate), default=0)
+    return spacing_us // 1_000 + allowed_ms(queue)

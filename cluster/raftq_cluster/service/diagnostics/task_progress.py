@@ -1,0 +1,140 @@
+"""Check whether tasks that have started make progress, following workflows to their children.
+
+A job's progress comes from events. A workflow's comes from the end of its journal, because a signal or a snoozed step
+causes the same events as a completed step. Whatever exceeds a limit of this search or cannot be read is not called stuck.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final, Literal, TypeAlias
+
+from msgspec import MsgspecError
+
+from raftq.wire.journal.entries import MAX_LISTED, Done, Failed, Waits, decode_raw_entry
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
+from raftq_cluster.core.log_records import OUTPUT, records_of
+from raftq_cluster.core.outcomes import QueueStats, TaskRow
+from raftq_cluster.core.permissions import EVERYWHERE, READ
+from raftq_cluster.core.queries import Logs, Statuses
+from raftq_cluster.core.tables.task_state import state_of
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.held_slots import MAX_GENERATIONS
+from raftq_cluster.service.diagnostics.local_reads import queue_stats, read, tasks_by_id
+from raftq_cluster.service.diagnostics.stalled_workers import PROGRESS_MS
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.workflows.rules import waits_of
+
+MAX_LOOKUPS: Final = 500  # chunks of journals and lists of children that one checker reads
+
+# A task "waits" if nothing is expected of it yet: it sleeps, awaits a signal or its turn, or has just begun some work.
+Verdict: TypeAlias = Literal["advances", "waits", "stuck"]
+
+
+def allowed_ms(queue: QueueStats) -> int:
+    """Return for how long a queue's tasks may run without progress."""
+    return max(PROGRESS_MS, 0 if queue.kind == WORKFLOW else queue.timeout_ms)
+
+
+class ProgressChecker:
+    """Checks tasks at one log time. It also reads children that the client may not, and reveals only a verdict."""
+
+    def __init__(self, service: ServiceApi, now_ms: int) -> None:
+        self._node, self._now_ms = service.with_permissions(READ, EVERYWHERE), now_ms
+        self._cutoff = now_ms - PROGRESS_MS
+        self._lookups_left = MAX_LOOKUPS
+
+    async def stuck_among(
+        self, queue: QueueStats, tasks: Sequence[TaskRow], depth: int = 0
+    ) -> list[TaskRow] | None:
+        """Return those of a queue's tasks that are stuck, or None if any of them makes progress."""
+        ids = tuple(task.id for task in tasks if task.kind == WORKFLOW)
+        rows = await read(self._node, Statuses(queue.name, ids)) if ids else []
+        statuses, stuck = {row.id: waits_of(row) for row in rows}, []
+        for task in tasks:
+            if task.kind == WORKFLOW:
+                verdict = await self._of_workflow(task, statuses.get(task.id) or Waits(), depth)
+            else:
+                verdict = self._of_job(queue, task)
+            if verdict == "advances":
+                return None
+            if verdict == "stuck":
+                stuck.append(task)
+        return stuck
+
+    def _of_job(self, queue: QueueStats, task: TaskRow) -> Verdict:
+        state = state_of(task, self._now_ms)
+        if state != "running":
+            return "stuck" if task.claims and state in ("scheduled", "retrying") else "waits"
+        claimed_at, progressed_at = self._node.events().activity(task.id)
+        cutoff = self._now_ms - allowed_ms(queue)
+        # A change of a plain task is no progress, because other protocols renew leases with it.
+        if task.kind and progressed_at > cutoff:
+            return "advances"
+        return "waits" if claimed_at > cutoff else "stuck"
+
+    async def _of_workflow(self, task: TaskRow, waits: Waits, depth: int) -> Verdict:
+        state, own = state_of(task, self._now_ms), "stuck"
+        if state not in ("running", "suspended", "retrying"):
+            return "waits"  # the check of its own function finds out whether it gets its turn
+        if state == "running" or task.modified > self._cutoff:
+            try:
+                own = await self._of_logs(task)
+            except (Refusal, MsgspecError, RecursionError, UnicodeDecodeError):
+                return "waits"  # the journal is damaged, or no worker has written it
+        if own == "advances":
+            return "advances"
+        children = await self._of_children(task, waits.children, depth)
+        if children == "advances":
+            return "advances"
+        # A hung worker may never have stored the status with its step.
+        is_held = state == "running" and self._node.events().activity(task.id)[0] <= self._cutoff
+        has_open_work = is_held or waits.steps or task.err or children == "stuck"
+        return "stuck" if has_open_work and own == "stuck" else "waits"
+
+    async def _of_logs(self, task: TaskRow) -> Verdict:
+        """Check a workflow by its last output and its recent entries, which are read backwards, a chunk at a time."""
+        if self._lookups_left <= 0 or not (logs := await read(self._node, Logs(task.id))):
+            return "waits"
+        query = Logs(task.id, logs.journal.end - 1, max_bytes=1, stream=logs.stream.end - 1)
+        verdict: Verdict = "stuck"
+        while await self._may_look_up():
+            if not (logs := await read(self._node, query)) or not logs.journal.chunks:
+                break
+            if any(it.type == OUTPUT and it.at > self._cutoff for it in records_of(logs.stream)):
+                return "advances"
+            first = max(logs.journal.start, logs.journal.chunks[0].start)
+            for record in reversed(records_of(logs.journal._replace(position=first))):
+                if record.at <= self._cutoff:
+                    return verdict
+                entry = decode_raw_entry(record.value)
+                if any(isinstance(event, Done | Failed) for event in entry.events):
+                    return "advances"
+                if any(command.kind != "timer" for command in entry.commands):
+                    verdict = "waits"
+            if first == logs.journal.start:
+                break
+            query = Logs(task.id, first - 1, max_bytes=1)
+        return "waits"
+
+    async def _of_children(self, parent: TaskRow, ids: Sequence[str], depth: int) -> Verdict:
+        if not ids or depth == MAX_GENERATIONS or not await self._may_look_up():
+            return "waits"
+        by_queue = defaultdict[str, list[TaskRow]](list)
+        for child in await tasks_by_id(self._node, ids[:MAX_LISTED]):
+            if OptionalFields(*child.optional).parent == parent.id:  # any client can write a status
+                by_queue[child.queue].append(child)
+        verdict: Verdict = "waits"
+        for queue in await queue_stats(self._node, *by_queue):
+            stuck = await self.stuck_among(queue, by_queue[queue.name], depth + 1)
+            if stuck is None:
+                return "advances"
+            if stuck and not queue.paused:
+                verdict = "stuck"
+        return verdict
+
+    async def _may_look_up(self) -> bool:
+        if self._lookups_left <= 0:
+            return False
+        self._lookups_left -= 1
+        await self._node.wait_for_slot()
+        return True

@@ -1,0 +1,54 @@
+"""Remember when the tasks of one queue last ended, and how many expired instead. Pure; times are log times in ms."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftq_cluster.core.events import CLAIMED, DONE, FAILED, RESUMED
+from raftq_cluster.service.events.tally import QueueTally
+
+MINUTE_MS: Final = 60_000
+MINUTES: Final = 5
+MIN_EXPIRED: Final = 3  # one or two may be chance
+
+
+@dataclass(slots=True)
+class _Minute:
+    since: int
+    ended: int = 0
+    expired: int = 0
+
+
+class Outcomes:
+    """The recent outcomes of a queue.
+
+    ``ended_at`` is when a task last ended without expiring, or the queue was resumed. ``tried_at`` is the first claim
+    after that, or 0.
+    """
+
+    __slots__ = ("_minutes", "ended_at", "tried_at")
+
+    def __init__(self, ended_at: int) -> None:
+        self.ended_at, self.tried_at = ended_at, 0
+        # Only minutes with an outcome are kept, so that the expiries of an hourly job add up too.
+        self._minutes: list[_Minute] = []
+
+    def add(self, at: int, tally: QueueTally) -> None:
+        """Add the events of the second ``at``."""
+        ended = tally.counts[DONE] + tally.counts[FAILED] + tally.interrupted
+        if ended or tally.counts[RESUMED]:
+            self.ended_at, self.tried_at = at, 0
+        elif tally.counts[CLAIMED]:
+            self.tried_at = self.tried_at or at
+        if ended or tally.expired:
+            if not self._minutes or at >= self._minutes[-1].since + MINUTE_MS:
+                self._minutes = [*self._minutes, _Minute(at)][-MINUTES:]
+            self._minutes[-1].ended += ended
+            self._minutes[-1].expired += tally.expired
+
+    def mostly_expired(self, now_ms: int) -> tuple[int, int] | None:
+        """Return how many tasks have expired and how many have ended, if most have expired and that still goes on."""
+        if not any(it.expired and it.since > now_ms - MINUTES * MINUTE_MS for it in self._minutes):
+            return None
+        expired = sum(it.expired for it in self._minutes)
+        ended = sum(it.ended for it in self._minutes)
+        return (expired, ended) if expired >= MIN_EXPIRED and expired > ended else None
