@@ -5,6 +5,7 @@ runs. Follow-ups and other changes are only collected, and become part of the fi
 ``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 """
 
+import logging
 from collections.abc import Callable
 from dataclasses import fields, replace
 from functools import partial
@@ -13,7 +14,7 @@ from typing import Any, Final
 from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import NodeLimits, change_document, delete_document, insert_document
 from raftq.client.sync_client import bridge_of
-from raftq.errors import DependencyError, MisuseError
+from raftq.errors import DependencyError, InvalidRequest, MisuseError
 from raftq.jobs import enqueue, job_state
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.handles import Job, ref_of
@@ -23,6 +24,7 @@ from raftq.model.task_logs import add_emits, add_log_parts
 from raftq.model.tasks import Insert, Modification, Task, versions_of
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
+from raftq.wire.names import key_conflict
 from raftq.worker.calls.handlers import Context, HandlerFunction, channel_of
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.outcomes.completions import with_lists
@@ -30,6 +32,8 @@ from raftq.worker.outcomes.completions import with_lists
 # The limits leave room for the job's own task with its result, and for the rest of the request.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
 _OWN_BYTES: Final = 4096
+
+_log: Final = logging.getLogger("raftq.worker")
 
 
 class FinalCommitSize:
@@ -137,6 +141,9 @@ class RunState:
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
+        if self._keeps_key_of(insert) and not job.is_replacement:
+            self._drop_duplicate(job, insert)
+            return
         if ref_of(job).waits_for_key():
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
@@ -146,6 +153,26 @@ class RunState:
             insert.headers = {**(insert.headers or {}), **job_state.app_headers(self.task)}
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.add(job, insert)
+
+    def _keeps_key_of(self, insert: Insert) -> bool:
+        """Return whether this job holds an insert's key beyond its end. A node would let the final commit take it."""
+        if not insert.key or (insert.queue, insert.key) != (self.task.queue, self.task.key):
+            return False
+        keep_ms = self.task.keep_ms or spec_of(self._function).config.keep_ms or 0
+        return keep_ms > 1  # a node stores ``keep=0`` as 1 ms
+
+    def _drop_duplicate(self, job: Job[Any], insert: Insert) -> None:
+        """Make the handle refer to this job. Warn about a delay, which shows that the job was meant to run again."""
+        if conflict := key_conflict(insert.queue, insert.key, insert.group, self.task.group):
+            raise InvalidRequest(conflict)
+        ref_of(job).id, job.is_new = self.id, False
+        if insert.delay or insert.at or insert.after:
+            _log.warning(
+                "%s: the job %s has enqueued its own key for later, which keep= makes a duplicate;"
+                " to run it again, pass replace=True",
+                insert.queue,
+                self.id,
+            )
 
     def add_modification(self, modification: Modification) -> None:
         """Add other changes to the final commit. Raise ``Reject`` if it would be too large."""

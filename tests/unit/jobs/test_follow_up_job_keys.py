@@ -36,7 +36,7 @@ def look(times: int) -> None:
 async def look_and_tell(times: int) -> int:
     runs.append(f"look {times}")
     if times > 1:
-        current_job().then(look_and_tell.options(key="look"), times - 1)
+        current_job().then(look_and_tell.options(key="look", replace=True), times - 1)
     return times
 
 
@@ -230,3 +230,93 @@ def test_follow_up_with_own_key_runs_if_the_key_of_another_is_in_use() -> None:
         crawl.options(key="own").enqueue(1)
         jobs.advance("1m")
     assert log == ["old", 1, 2, "last"]
+
+
+def by_then(function, number):
+    return raftq.current_jobs()[0].then(function, number)
+
+
+def in_batch(function, number):
+    with function.app.batch():
+        return function.enqueue(number)
+
+
+WAYS = {
+    "enqueue": lambda function, number: function.enqueue(number),
+    "then": by_then,
+    "batch": in_batch,
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("is_batch_job", [False, True])
+@pytest.mark.parametrize(
+    ("keep", "first", "again", "outcome"),
+    [
+        ("1d", {}, {}, "dropped"),
+        (None, {"keep": "1d"}, {}, "dropped"),
+        ("1d", {}, {"delay": "1s"}, "warned"),
+        ("1d", {}, {"replace": True, "delay": "1s"}, "follows"),
+        ("1d", {"keep": 0}, {}, "follows"),
+        (None, {}, {"delay": "1s"}, "follows"),
+    ],
+)
+def test_own_key_is_a_duplicate_with_keep(caplog, way, is_batch_job, keep, first, again, outcome):
+    app, ran, handles = App("/crawl"), [], []
+
+    def fetch(number: int) -> None:
+        ran.append(number)
+        if number == 1:
+            handles.append(WAYS[way](function.options(key="home", **again), 2))
+
+    def fetch_all(numbers: list[int]) -> None:
+        fetch(*numbers)
+
+    if is_batch_job:
+        function = app.batch_job(size=1, keep=keep)(fetch_all)
+    else:
+        function = app.job(keep=keep)(fetch)
+    with InMemoryApp(app) as jobs:
+        job = function.options(key="home", **first).enqueue(1)
+        jobs.advance("1m")
+        assert ran == ([1, 2] if outcome == "follows" else [1])
+        if outcome != "follows":
+            assert [(it.id, it.is_new) for it in handles] == [(job.id, False)]
+    assert ("replace=True" in caplog.text) == (outcome == "warned")
+
+
+def test_follow_up_can_take_the_result_of_a_duplicate_of_its_parent() -> None:
+    app, results = App("/crawl"), []
+
+    @app.job
+    def show(page: raftq.Job[int]) -> None:
+        results.append(page.result())
+
+    @app.job(keep="1d", attempts=1)
+    def fetch(number: int) -> int:
+        job = current_job()
+        if number == 1:
+            job.then(show, job.then(fetch.options(key="home"), 2))
+            with pytest.raises(raftq.InvalidRequest, match="group"):
+                job.then(fetch.options(key="home", group="other"), 3)
+        return number
+
+    with InMemoryApp(app) as jobs:
+        fetch.options(key="home", group="acme").enqueue(1)
+        jobs.advance()
+    assert results == [1]
+
+
+def test_flow_enqueue_of_own_key_is_a_duplicate() -> None:
+    app, ran = App("/crawl"), []
+
+    @app.workflow
+    def fetch(flow: raftq.Flow, number: int) -> None:
+        flow.step(lambda: ran.append(number))
+        if number == 1:
+            flow.enqueue(fetch.options(key="home"), 2)
+
+    with InMemoryApp(app) as jobs:
+        job = fetch.options(key="home").enqueue(1)
+        jobs.advance("1m")
+        assert (ran, job.result()) == ([1], None)
