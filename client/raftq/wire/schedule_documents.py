@@ -171,7 +171,7 @@ class TriggerScheduleRequest(ScheduleRequest, kw_only=True):
     """Enqueue a run of a schedule now. This needs ``read`` on ``APP/raftq-schedules``, and ``insert`` on the function.
 
     The schedule may be paused, and its next run keeps its time. One without overlap is refused while a run is unfinished,
-    unless that has old arguments and can be cancelled. With ``group``, so is one that has another group.
+    unless that is outdated and can be cancelled. With ``group``, so is one that has another group.
     """
 
 

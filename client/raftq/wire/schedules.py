@@ -159,6 +159,18 @@ def next_run_ms(
     return None
 
 
+def utc_offset_ms(schedule: Schedule, time_ms: int) -> int:
+    """Return by how much the schedule's time zone is ahead of UTC at a time."""
+    offset = datetime.fromtimestamp(time_ms / _SECOND_MS, schedule._zone).utcoffset()  # noqa: SLF001 - the accessor
+    return round(offset.total_seconds() * _SECOND_MS) if offset else 0
+
+
+def has_fixed_times(schedule: Schedule) -> bool:
+    """Return whether a schedule runs at fixed times of day, instead of keeping its interval when the clocks change."""
+    fields = schedule._line.split()  # noqa: SLF001 - the accessor
+    return len(fields) > 1 and not any(it.startswith("*") for it in fields[:-3])
+
+
 def jitter_seed(function: str, key: str) -> str:
     """Return what gives each schedule its own delays."""
     return f"{function} {key}" if key else function

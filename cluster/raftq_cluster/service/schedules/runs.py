@@ -4,7 +4,7 @@ The open runs that count are the last one, or without overlap all of them:
 
     if a run                                    then                       a new run is enqueued
     is running, or is a workflow in progress    nothing happens to it      only with overlap
-    has old arguments                           it is cancelled            yes
+    has old arguments, options or headers       it is cancelled            yes
     waits for a retry                           it is retried now          no
     waits for a worker                          its ``expires`` restarts   no
     is snoozed or incompatible                  nothing happens to it      no
@@ -34,7 +34,7 @@ from raftq_cluster.service.schedules.stored import NO_FIELDS, StoredSchedule
 MAX_RUNS: Final = 100  # of one schedule that are read
 # A schedule in code is deleted if no worker declares it for this long, because its function may be gone.
 UNDECLARED_MS: Final = 7 * DAY_MS
-_CORRECTED: Final = "its schedule has new arguments"
+_CORRECTED: Final = "its schedule has changed"
 
 
 def is_function(queue: str) -> bool:
@@ -68,8 +68,8 @@ def advance(
         schedule = replace(schedule, last_job=run_id, is_corrected=False)
     since = (schedule.undeclared_since or now_ms) if schedule.key == IN_CODE else None
     is_abandoned = since is not None and now_ms - since > UNDECLARED_MS
-    due = None if is_abandoned else schedule.next_ms(now_ms)
-    return storing(document, task, replace(schedule, due=due, undeclared_since=since))
+    schedule = schedule.with_due(None) if is_abandoned else schedule.advanced(now_ms)
+    return storing(document, task, replace(schedule, undeclared_since=since))
 
 
 def trigger(

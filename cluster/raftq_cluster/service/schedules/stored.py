@@ -1,5 +1,6 @@
 """The value of a schedule's task, and the time of its next run. Pure."""
 
+import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from operator import attrgetter
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 
 from raftq.wire.documents import DurationMs, TaskKey, TimeMs
 from raftq.wire.schedule_documents import RunHeaders
-from raftq.wire.schedules import Schedule, jitter_seed, next_run_ms
+from raftq.wire.schedules import Schedule, has_fixed_times, jitter_seed, next_run_ms, utc_offset_ms
 
 # What a value can raise that this node cannot read, such as one with a time zone that only newer nodes know.
 UNREADABLE: Final = (ValueError, OverflowError, RecursionError)
@@ -18,6 +19,13 @@ NO_FIELDS: Final = Raw(b"{}")
 
 _Times = tuple[str, str, int, int | None, int | None]
 _times_of: Final = attrgetter("schedule", "timezone", "jitter_ms", "start", "end")
+_run_fields_of: Final = attrgetter("arguments", "meta", "keep_ms", "expires_ms", "history")
+# The headers of W3C Trace Context, Zipkin, Jaeger, OpenTracing, Sentry, Datadog, AWS and Google Cloud.
+_TRACE_HEADER: Final = re.compile(
+    r"traceparent|tracestate|b3|x-b3-.*|uber-trace-id|ot-tracer-.*|sentry-trace|x-datadog-.*"
+    r"|x-amzn-trace-id|x-cloud-trace-context",
+    re.IGNORECASE,
+)
 
 
 class StoredSchedule(
@@ -47,13 +55,36 @@ class StoredSchedule(
     paused: bool = False
     due: TimeMs | None = None
     last_job: str = ""
-    is_corrected: bool = False  # whether the arguments have changed since ``last_job`` was enqueued
+    is_corrected: bool = False  # whether a new run would differ from ``last_job``
     undeclared_since: int | None = None
+    previous_due: TimeMs | None = None
+    # The zone's UTC offsets at the two times, by the rules that gave them. Another ``tzdata`` may disagree.
+    due_offset_ms: int = 0
+    previous_offset_ms: int = 0
 
     def next_ms(self, after_ms: int, planned_after_ms: int = -1) -> int | None:
         """Return the first run after a time, as :func:`next_run_ms` does. Raises one of ``UNREADABLE``."""
         seed = jitter_seed(self.queue, self.key) if self.jitter_ms else ""
+        planned_after_ms = max(planned_after_ms, self._moved_previous_ms())
         return _next_ms(_times_of(self), after_ms, seed, planned_after_ms)
+
+    def _moved_previous_ms(self) -> int:
+        """Return the time to which new rules of the zone have moved the previous run, or -1 if they have not."""
+        if self.previous_due is None:
+            return -1
+        times = _parsed(_times_of(self))
+        shift_ms = self.previous_offset_ms - utc_offset_ms(times, self.previous_due)
+        return self.previous_due + shift_ms if shift_ms and has_fixed_times(times) else -1
+
+    def with_due(self, due: int | None) -> Self:
+        """Return a copy with the next run that this node has computed, or without one."""
+        offset_ms = 0 if due is None else utc_offset_ms(_parsed(_times_of(self)), due)
+        return replace(self, due=due, due_offset_ms=offset_ms)
+
+    def advanced(self, now_ms: int) -> Self:
+        """Return a copy for which ``due`` has passed, and that is next due after ``now_ms``."""
+        passed = replace(self, previous_due=self.due, previous_offset_ms=self.due_offset_ms)
+        return passed.with_due(passed.next_ms(now_ms))
 
     def last_due_ms(self, now_ms: int) -> int:
         """Return a recent one of the runs from ``due`` to now. The search doubles its range, to skip long outages."""
@@ -65,23 +96,38 @@ class StoredSchedule(
             back_ms *= 2
         return due_ms
 
-    def replacing(self, stored: "StoredSchedule", now_ms: int) -> Self:
+    def replacing(
+        self, stored: "StoredSchedule", now_ms: int, *, has_new_priority: bool = False
+    ) -> Self:
         """Return a copy with the state of the schedule that it replaces, and its next run even if that is paused."""
-        differs = (self.arguments, self.meta) != (stored.arguments, stored.meta)
-        return replace(
+        differs = (
+            has_new_priority
+            or _run_fields_of(self) != _run_fields_of(stored)
+            or _without_trace(self.headers) != _without_trace(stored.headers)
+        )
+        has_same_zone = self.timezone == stored.timezone
+        new = replace(
             self,
             paused=stored.paused,
-            due=self._due_after(stored, now_ms),
             last_job=stored.last_job,
             is_corrected=stored.is_corrected or (differs and stored.last_job != ""),
+            previous_due=stored.previous_due if has_same_zone else None,
+            previous_offset_ms=stored.previous_offset_ms,
         )
+        due = new.due_after(stored, now_ms)
+        if due == stored.due and has_same_zone:
+            return replace(new, due=due, due_offset_ms=stored.due_offset_ms)
+        return new.with_due(due)
 
-    def _due_after(self, stored: "StoredSchedule", now_ms: int) -> int | None:
+    def due_after(self, stored: "StoredSchedule", now_ms: int) -> int | None:
         """Return the next run after a replacement. A run that is due stays due, and none is repeated."""
         if stored.due is None:
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):
-            return stored.due
+            # A clock that was ahead has left ``due`` too late, and perhaps the previous run in the future.
+            previous_ms = stored.previous_due or -1
+            next_ms = self.next_ms(now_ms, previous_ms if previous_ms <= now_ms else -1)
+            return min(stored.due, next_ms or stored.due)
         has_same_jitter = self.jitter_ms == stored.jitter_ms
         before_plan_ms = stored.due - stored.jitter_ms - 1
         if (self.start or 0) <= stored.due <= min(now_ms, now_ms if self.end is None else self.end):
@@ -96,6 +142,15 @@ class StoredSchedule(
 
 
 decode_schedule: Final = json.Decoder(StoredSchedule).decode
+
+
+def _without_trace(headers: dict[str, str]) -> dict[str, str]:
+    """Return the headers without the trace context, which differs each time that a program sets a schedule."""
+    # Sentry adds its trace to the baggage, whose other members may name a tenant.
+    members = [it.strip() for it in headers.get("baggage", "").split(",")]
+    baggage = ",".join(it for it in members if not it.startswith("sentry-"))
+    others = {name: it for name, it in headers.items() if not _TRACE_HEADER.fullmatch(name)}
+    return others | {"baggage": baggage}
 
 
 @lru_cache(1_024)  # schedules that are due together mostly have the same times

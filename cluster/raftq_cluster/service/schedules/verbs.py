@@ -38,6 +38,7 @@ from raftq_cluster.service.schedules.stored import UNREADABLE, StoredSchedule, d
 MAX_ARGUMENT_BYTES: Final = 16 << 10  # they are written again for each run
 NEXT_TIMES: Final = 5
 _MAX_TRIES: Final = 20
+_MAX_SKEW_MS: Final = 10_000
 _REFUSED, _UNCHANGED = "refused", "unchanged"  # the ids that probes name
 _ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
 
@@ -76,8 +77,10 @@ class _Access:
         self.index, reply = await self._call(self._node, "tasks", listing)
         self.task = next(iter(reply.tasks), None)
         now_ms = (await self._client.read(Time(), stale=True)).value
-        # Another shard's clock may be ahead.
-        self.now_ms = max(now_ms, self.task.modified if self.task else 0)
+        modified = self.task.modified if self.task else 0
+        # Another shard's clock may be ahead. Otherwise a much later time comes from a cluster whose clock was wrong.
+        is_imported = not self._client.shards and modified > now_ms + _MAX_SKEW_MS
+        self.now_ms = now_ms if is_imported else max(now_ms, modified)
 
     def missing(self) -> Refusal:
         which = f"with the key {self._request.key!r}" if self._request.key else "in its code"
@@ -166,18 +169,20 @@ async def set_schedule(
 
     async def plan() -> wire.ModifyRequest | None:
         nonlocal planned
-        task, planned = access.task, replace(wanted, due=wanted.next_ms(access.now_ms))
+        task, planned = access.task, wanted.with_due(wanted.next_ms(access.now_ms))
         if task is None:
             insert = wire.Insert(queue=access.queue, key=access.key, if_key_exists="fail")
             insert.value, insert.at = Raw(json.encode(planned)), planned.due or 0
             insert.group, insert.priority = request.group, request.priority
             return None if planned.due is None else wire.ModifyRequest(inserts=[insert])
         with suppress(*UNREADABLE):  # then it starts again
-            planned = wanted.replacing(access.found()[1], access.now_ms)
+            planned = wanted.replacing(
+                access.found()[1], access.now_ms, has_new_priority=task.priority != request.priority
+            )
         if planned.paused:
             # An operator's pause outlasts the end of a schedule in code, which a deploy can extend.
             stays = bool(planned.due) or request.key == api.IN_CODE
-            planned = replace(planned, due=None, paused=stays)
+            planned = replace(planned.with_due(None), paused=stays)
         if (task.value, task.priority) == (Raw(json.encode(planned)), request.priority):
             return None
         return runs.storing(wire.ModifyRequest(), replace(task, priority=request.priority), planned)
@@ -223,7 +228,7 @@ async def pause_or_resume(
             reply.due = schedule.due
             return None
         reply.due = None if reply.paused else schedule.next_ms(access.now_ms)
-        changed = replace(schedule, paused=reply.paused, due=reply.due, undeclared_since=None)
+        changed = replace(schedule.with_due(reply.due), paused=reply.paused, undeclared_since=None)
         return runs.storing(wire.ModifyRequest(), task, changed)
 
     await access.write(plan)
@@ -275,12 +280,12 @@ async def get_schedule(
         raise access.missing()
     if not (infos := _infos_of([access.task])):
         raise Refusal("invalid", "this node cannot read the schedule: set it again, or delete it")
-    (info,), (_, schedule), time_ms = infos, access.found(), infos[0].due
+    (info,), (_, schedule) = infos, access.found()
     await client.wait_for_slot()
     with suppress(*UNREADABLE):  # then the schedule has an error when it is due
-        while time_ms is not None and len(info.next_times) < NEXT_TIMES:
-            info.next_times.append(time_ms)
-            time_ms = schedule.next_ms(max(time_ms, access.now_ms))
+        while schedule.due is not None and len(info.next_times) < NEXT_TIMES:
+            info.next_times.append(schedule.due)
+            schedule = schedule.advanced(max(schedule.due, access.now_ms))
     if await client.allows(READ, request.queue):
         info.runs = await access.open_runs(schedule)
     return access.index, info
@@ -328,7 +333,8 @@ def _infos_of(tasks: list[wire.Task]) -> list[api.ScheduleInfo]:
     for task in tasks:
         with suppress(*UNREADABLE):
             fields = asdict(decode_schedule(task.value or b""))
-            del fields["is_corrected"]
+            for name in fields.keys() - api.ScheduleInfo.__struct_fields__:
+                del fields[name]
             fields |= {name: json.decode(fields[name], type=dict) for name in ("arguments", "meta")}
             fields |= {"group": task.group or "", "priority": task.priority, "error": task.err}
             infos.append(api.ScheduleInfo(**fields, created=task.created))
