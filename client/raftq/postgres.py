@@ -87,7 +87,8 @@ def insert(  # noqa: PLR0913 - the fields of a task
         priority: higher values are claimed first. A plain queue needs the order ``priority``.
         attempt: the number of earlier failed attempts.
         group: for example a customer. Groups share the workers.
-        expires: delete the task if no client has claimed it within this time after it became ready.
+        expires: delete the task if no client has claimed it within this time after ``at``, or else after this call plus
+            ``delay``. The time until the commit, and until a node sees the task, counts too.
         keep: how long to keep an expired task in ``QUEUE/done/gc=0``.
         headers: metadata beside the value: up to 64 strings by name.
         key: if a task of the queue has this key when your transaction commits, in any state, nothing is inserted.

@@ -132,6 +132,9 @@ class FunctionChecker:
         has_journal = self._machine.logs_of(row.id).journal.end > 0
         expected = (WORKFLOW if has_journal else kind, own.keep_ms or function.keep_ms, expires_ms)
         is_right = (row.kind, found.keep_ms, found.expires_ms) == expected
+        is_late = expires_ms and insert.arrival == op.AT and insert.ms < row.created
+        if not (row.after or options.after or found.key):  # those can be blocked
+            is_right = is_right and found.expires_from == (insert.ms if is_late else 0)
         if row.after:
             needs = "success" if kind and options.has_default_needs else own.after_needs
             is_right = is_right and found.after_needs == needs

@@ -82,7 +82,7 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
         yield "next", reason.do
     # A task that is blocked, or was ever claimed, has no deadline.
     if task.expires_ms and not (task.claims or task.after):
-        yield "expires", local_clock(task.at + task.expires_ms)
+        yield "expires", f"{local_clock(task.at + task.expires_ms)} at the latest"
     if not is_blocked_or_ready and (reason.code != "suspended" or reason.until):
         label = "until" if has_lease(task, now_ms) or reason.code == "suspended" else "due"
         yield label, local_clock(reason.until or task.at)

@@ -264,7 +264,9 @@ class RaftqBackend(BaseTaskBackend):
         if why := self._binding_error(reference, function.queue):
             raise ImproperlyConfigured(why)
         job_args = reference, _as_json([*args]), _as_json(kwargs)
-        function = function.options(at=task.run_after, priority=task.priority)
+        # ``run_after`` is only a lower bound, so a past one must not count against ``expires``.
+        is_past = task.run_after and task.run_after.timestamp() < reference.enqueued_at.timestamp()
+        function = function.options(at=None if is_past else task.run_after, priority=task.priority)
         if database := self.options.get("database"):
             connections[database].ensure_connection()
             function = function.options(connection=connections[database].connection)

@@ -159,8 +159,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 ``"priority"``, a job refuses it, and a workflow only passes it on to its children.
             group: a customer, a tenant or the like. Groups share the workers, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
-            expires: cancel the job if no worker has started it within this time after it was due. Default: the
-                function's ``expires``; 0: never.
+            expires: cancel the job if no worker has started it within this time after it was due, even if ``at``
+                is in the past. Default: the function's ``expires``; 0: never.
             history: False keeps the job out of the job history, for example in a bulk run. True leaves that to the
                 function's ``history``.
             connection: enqueue the job in the transaction of this PostgreSQL connection, so that it exists only if the
@@ -608,7 +608,7 @@ def stored_key(key: object) -> str:
 def _try_defer(job: Job[Any], insert: Insert) -> bool:
     """Hand a job to the running job or to the open batch, and return whether one of them took it.
 
-    The running job takes a job with its own key, and enqueues it at its end, when the key is free.
+    The running job takes a job with its own key, and enqueues it at its end, unless ``keep`` makes it a duplicate.
     """
     if (run := active_run.get()) is not None:
         current = run.state()

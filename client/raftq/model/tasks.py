@@ -282,7 +282,8 @@ class Insert:
     tasks with these ids have ended. A larger ``priority`` comes first, in queues with the order ``priority``. Groups
     share the workers: give each customer a ``group``, and no customer's backlog starves the others.
 
-    With ``expires``, the cluster deletes the task if no client has claimed it within that time after it became ready.
+    With ``expires``, the cluster deletes the task if no client has claimed it within that time after it became ready,
+    or after a past ``at`` other than 0.
     With ``keep``, the expired task is first kept for that long in the queue ``QUEUE/done/gc=0``. The cluster deletes
     the ready tasks of any queue whose name ends in ``/gc=0``.
 

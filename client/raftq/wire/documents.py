@@ -209,7 +209,8 @@ class Insert(Document):
 
     Claims prefer the ``group`` with the fewest running tasks. A task keeps its group.
 
-    With ``expires_ms``, the task is deleted if no client has claimed it within that time after it became ready. With
+    With ``expires_ms``, the task is deleted if no client has claimed it within that time after it became ready, or after
+    a past ``at`` other than 0. With
     ``keep_ms`` too, an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.

@@ -43,7 +43,7 @@ export interface RunOptions {
   headers?: Record<string, string> | undefined;
   /** How long the job and its result are kept after it has finished. Default: the function's `keep`. */
   keepMs?: number | undefined;
-  /** Cancels the job unless it starts within this time of becoming ready. Default: the function's `expires`. */
+  /** Cancels the job unless it starts within this time after it was due. Default: the function's `expires`. */
   expiresMs?: number | undefined;
 }
 

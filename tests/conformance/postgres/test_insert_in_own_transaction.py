@@ -534,3 +534,12 @@ async def test_inserted_task_passes_import_checks(person, database, backend, arg
     await file.open()
     assert [part async for part in file.parts()]
     assert file.footer().counts.tasks == 1
+
+
+async def test_expiry_counts_from_the_call_or_a_past_time(person, database, backend):
+    for id_, at in (("waited", None), ("past", 1_000), ("at-once", 0)):
+        expires = "1ms" if at is None else "1h"
+        insert(person, "/a", id=id_, at=at, expires=expires, keep="1h", schema=database.schema)
+    person.execute("SELECT pg_sleep(0.002)")
+    person.commit()
+    assert [row[0] for row in await claimed(backend)] == ["at-once"]

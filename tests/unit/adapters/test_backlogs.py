@@ -392,3 +392,9 @@ def test_read_results_names_chord_with_non_json_parts(redis_server):
         redis.zadd("celery-taskset-meta-g.j", {b"\x80pickle": 0})
     with pytest.raises(raftq.RaftqError, match="chord g"):
         list(celery_results.read_results(url, parse_location("raftq://")))
+
+
+def test_import_items_starts_the_expiry_of_an_overdue_task_again(client) -> None:
+    overdue = PendingTask("old", raftq.Insert("q", at=1_000, expires="1m"))
+    import_items(client, [overdue], {}, Counter())
+    assert len(client.claim("q")) == 1

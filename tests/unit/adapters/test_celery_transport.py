@@ -21,7 +21,7 @@ from tests.support.client.workers import lose_claim_in_outage
 import raftq
 from raftq.adapters.celery import bindings, layout, transport
 from raftq.adapters.celery.feed import Feed, Source
-from raftq.adapters.celery.messages import check_celery_task, is_expired
+from raftq.adapters.celery.messages import check_celery_task, insert_of, is_expired
 from raftq.testing import ManualClock, MemoryQueue
 
 WAIT_S = 30
@@ -612,3 +612,9 @@ def test_producer_that_may_not_bind_routes_its_own_messages(connection, cluster,
     Producer(channel).publish("hello", exchange="news", routing_key="a.b", declare=[queue])
     assert [queue.name for queue in client.queues()] == ["/celery/jobs"]
     assert client.namespaces() == []
+
+
+@pytest.mark.parametrize(("year", "at"), [(2000, None), (2200, 7_258_118_400_000)])
+def test_insert_of_does_not_count_a_past_eta_against_the_expiry(year, at):
+    message = {"headers": {"eta": f"{year}-01-01T00:00:00+00:00"}, "properties": {}}
+    assert insert_of("q", message, expires=60).at == at

@@ -514,3 +514,12 @@ def test_inline_task_does_not_wait_for_transaction_that_it_would_join(
     with task_backends["default"].app.inline(), atomic:
         assert echo.get_result(echo.enqueue().id).status == TaskResultStatus.SUCCESSFUL
     assert [name for name, _, _ in signals] == ["enqueued", "started", "finished"]
+
+
+def test_enqueue_does_not_count_a_past_run_after_against_expires() -> None:
+    backend = RaftqBackend("default", {"OPTIONS": {"path": "/site", "expires": "1m"}})
+    seen.clear()
+    with InMemoryApp(backend.app) as jobs:
+        backend.enqueue(echo.using(run_after=datetime(2000, 1, 1, tzinfo=UTC)), (), {})
+        jobs.advance("10s")
+    assert len(seen) == 1

@@ -1,5 +1,7 @@
 """The cluster cancels jobs that miss their start deadline, even without a worker."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from raftq import App, AsyncClient
@@ -47,3 +49,20 @@ def test_expires_ignores_clock_of_enqueuer(monkeypatch: pytest.MonkeyPatch) -> N
         ids = [task.id for task in app.client.modify(inserts=inserts).inserted]
         jobs.advance()
         assert [task.state for task in app.client.tasks(id=ids)] == ["finished"] * 2
+
+
+@pytest.mark.parametrize("kind", ["job", "workflow"])
+def test_expires_counts_from_a_past_time_until_a_requeue(kind: str) -> None:
+    app, now = App("/shop"), datetime(2030, 1, 1, tzinfo=UTC)
+    body = (lambda: None) if kind == "job" else (lambda _flow: None)
+    remind = getattr(app, kind)(name="remind", expires="10m", keep="1h")(body)
+    with InMemoryApp(app, now=now) as jobs:
+        late, over = [remind.options(at=now - timedelta(minutes=it)).enqueue() for it in (9, 11)]
+        jobs.advance("1s")
+        assert [late.status().state, over.status().state] == ["finished", "cancelled"]
+        if kind == "job":
+            over.requeue()
+        else:
+            over = over.fork()
+        jobs.advance()
+        assert over.status().state == "finished"

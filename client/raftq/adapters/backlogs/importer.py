@@ -11,7 +11,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -95,7 +95,8 @@ def import_items(
     Raises:
         RaftqError: the source cannot be read, or cannot delete a task that was imported.
     """
-    for batch in batches(_read_entries(items), lambda entry: (entry.task or entry.doc).value):
+    entries = _read_entries(items, client.clock.time_ms())
+    for batch in batches(entries, lambda entry: (entry.task or entry.doc).value):
         for entry, outcome in _insert_without_duplicates(client, batch, skipped, dry_run):
             counts.setdefault(entry.destination, ImportCounts(entry.destination)).add(outcome)
             if entry.delete_in_source is not None and outcome != "refused" and not dry_run:
@@ -103,16 +104,18 @@ def import_items(
                     entry.delete_in_source()
 
 
-def _read_entries(items: Iterable[PendingTask | DocInsert]) -> Iterator[_Entry]:
+def _read_entries(items: Iterable[PendingTask | DocInsert], now_ms: int) -> Iterator[_Entry]:
     with _translate_source_errors():
         for item in items:
             if isinstance(item, DocInsert):
                 yield _Entry(item.namespace, item)
             else:
+                # The wait in the source must not count against the function's ``expires``.
+                is_past = (item.insert.at or 0) < now_ms
                 yield _Entry(
                     item.insert.queue,
                     _marker_doc(item.source_id),
-                    item.insert,
+                    replace(item.insert, at=None) if is_past else item.insert,
                     item.delete_in_source,
                 )
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
@@ -49,10 +50,13 @@ def insert_of(queue: str, message: Message, expires: Duration | None = None) -> 
     """Convert a message to a task. An ETA becomes the arrival time, so no worker has to hold the task until then."""
     value = Raw(kombu_json.dumps(message).encode())  # only kombu can serialize some header types
     headers = message.get("headers") or {}
+    at = _arrival_ms(headers)
+    if expires and at and at < time.time() * 1_000:
+        at = None  # a past ETA does not shorten a message's lifetime
     return Insert(
         queue,
         value,
-        at=_arrival_ms(headers),
+        at=at,
         priority=priority_of(message),
         expires=expires,
         headers=function_header(headers.get("task")),

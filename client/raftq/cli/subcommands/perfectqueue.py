@@ -178,10 +178,11 @@ def submit(
     if not isinstance(arguments, dict):
         raise click.UsageError("DATA is a JSON object.")
     keep_s = config.get("retention_time", RETENTION_S)
-    at = None if time is None else time * 1_000
     queue = _function_queue(config, type_)
-    insert = Insert(queue, arguments, id=id_, at=at, group=user, keep=keep_s, kind="job")
     with invocation.client() as client:
+        # A past time must not count against the function's ``expires``.
+        at = time * 1_000 if time and time * 1_000 > client.clock.time_ms() else None
+        insert = Insert(queue, arguments, id=id_, at=at, group=user, keep=keep_s, kind="job")
         client.modify(inserts=[insert])
 
 

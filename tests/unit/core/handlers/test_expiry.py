@@ -286,3 +286,22 @@ def test_expiry_keeps_up_with_inserts_from_sql_and_spares_later_deadlines(table:
     inserts = [op.Insert("/a", "x"), op.Insert("/a", "y")]
     table.do(op.InsertCommitted(op.INSERT_COMMITTED, inserts))
     assert ids(table, "/a") == ["later", "x", "y"]
+
+
+def test_expiry_counts_from_a_past_arrival_time(table: TaskTable) -> None:
+    for id_, at in {"late": table.now_ms - 600, "at once": 0}.items():
+        table.insert("/a", id_, arrival=op.AT, ms=at, optional=SOON)
+    assert table.task("late").at == table.now_ms  # it has no earlier place
+    table.pass_ms(399)
+    assert ids(table, "/a") == ["at once", "late"]
+    table.pass_ms(1)
+    assert ids(table, "/a") == ["at once"]
+
+
+def test_task_that_arrives_after_its_deadline_neither_runs_nor_blocks(table: TaskTable) -> None:
+    table.insert("/a", "other")
+    late = op.Insert("/a", "late", op.AT, table.now_ms - 1_000, optional=SOON)
+    _, claimed = table.entry(modify(inserts=[late]), claim("/a", limit=2))
+    assert [row.id for row in claimed.tasks] == ["other"]
+    table.pass_ms(1)
+    assert ids(table, "/a") == ["other"]

@@ -671,7 +671,7 @@ BEGIN
         RAISE EXCEPTION 'raftq: the prefix of queue % is over its storage quota', v_task->>'queue'
             USING ERRCODE = 'configuration_limit_exceeded';
     END IF;
-    v_at := greatest((v_task->'at')::bigint, v_now_us / 1000 + coalesce(delay_ms, 0));
+    v_at := coalesce((v_task->'at')::bigint, v_now_us / 1000 + coalesce(delay_ms, 0));
     INSERT INTO raftq.inbox (key, role, may_change, is_new_id, is_json, task, value) VALUES (
         int8send(v_now_us) || substr(uuid_send(gen_random_uuid()), 9), v_caller, v_may_change, NOT v_task ? 'id',
         json_text IS NOT NULL,
