@@ -7,7 +7,7 @@ import '../lib/traceback.js'
 import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { belongsTo, deletePermissions, requeuePermissions, titleOf } from '../lib/failures.js'
-import { failedPage, taskPage } from '../lib/routes.js'
+import { failedPage, queuePage, taskPage } from '../lib/routes.js'
 import { attemptsOfTask, lastLogged, logsSection } from '../lib/logs.js'
 import { Page } from '../lib/page.js'
 
@@ -68,11 +68,12 @@ class ErrorPage extends Page {
         title: type,
         message: html`<b>${tasks(group.tasks)}${inGroup(this.group)}${group.first && ` since ${formatTime(group.first, now())}`}</b>${
           group.last && `, most recently ${ago(group.last, now())}`}${message && message !== '…' && `: ${message}`}`,
-        actions: [
+        // No filter selects only the tasks without an error message.
+        actions: group.error ? [
           button('requeue', `Requeue ${exact(group.tasks)}`, { key: 'r', kind: 'primary', requires: requeuePermissions(group) }),
           button('move', 'Move', { requires: deletePermissions(group) }),
           button('delete', 'Delete', { kind: 'danger', requires: deletePermissions(group) }),
-        ],
+        ] : html`<a class="button" href="${queuePage(group.origin, 'failed', this.group)}">View queue</a>`,
       })}
       <div class="two">
         <div>
