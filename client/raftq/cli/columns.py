@@ -254,6 +254,7 @@ GROUPS: Final = TableLayout(
         Column("name", "GROUP", lambda group, _now_ms: group.name or "(none)"),
         _number_column("ready", "WAITING"),
         _number_column("running", "RUNNING"),
+        _number_column("retrying", "RETRYING"),
         Column("oldest_ready_at", "OLDEST WAIT", _oldest_ready_age, right=True),
         Column(
             "max_running",

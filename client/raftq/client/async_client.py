@@ -536,8 +536,9 @@ class AsyncClient:
         await self._calls.change("configure", request, ConfigureReply, idempotency_key)
 
     async def groups(self, queue: str, *, limit: int = 20, group: str | None = None) -> list[Group]:
-        """Return the groups of a queue that have the most ready tasks, the largest first, with their plans and what holds each back.
+        """Return the groups of a queue with their plans and what holds each back, those with the most retrying tasks first.
 
+        Ties are sorted by ready tasks, and half of ``limit`` is reserved for the groups that have the most of those.
         With ``group``, return only that one, or nothing if it has no ready, running or retrying task, pause or plan.
         """
         request = GroupsRequest(queue=queue, limit=limit, group=UNSET if group is None else group)

@@ -110,9 +110,9 @@ class SharedTrait(Reply, kw_only=True):
 class FailureReply(TopLevelReply, kw_only=True):
     """An error, and what its tasks have in common.
 
-    To find the traits in ``shared``, the node compared the newest failed tasks with the newest successful ones in the
-    job history, or else with the queue's tasks that have no error.
-    ``sampled`` counts the former (at most 50), and ``others`` the latter.
+    To find the traits in ``shared``, the node compared a sample of all these tasks with the newest successful ones in the
+    job history, or else with the queue's tasks that have no error. ``sampled`` counts the former (at most 50), and
+    ``others`` the latter. Workers, hosts and releases are compared for the newest failed tasks.
     """
 
     failure: Failure

@@ -1,5 +1,6 @@
 """Documents to list, limit, pause and resume the groups of a queue. The tasks without a group are the group ``""``."""
 
+from collections.abc import Iterable
 from typing import Annotated, Final, Literal, TypedDict
 
 from msgspec import UNSET, Meta, UnsetType, field
@@ -23,8 +24,9 @@ MAX_GROUPS: Final = 1_000  # in one response
 
 
 class GroupsRequest(Document):
-    """List the groups of a queue that have the most ready tasks.
+    """List the groups of a queue that have the most retrying or ready tasks.
 
+    If there are more than ``limit``, half of the list is reserved for those with the most ready tasks.
     A group without tasks is listed only while it is paused or snoozed, or has a plan. With ``group``, list at most that one.
     """
 
@@ -38,15 +40,17 @@ class Group(Reply, kw_only=True):
     """The backlog of one group in one queue.
 
     ``running`` counts its claimed tasks and started workflows, except those that are ``ready`` to continue.
-    ``oldest_ready_at`` is the arrival time of its oldest ready
-    task, to about a second. If a pause, a snooze or a limit holds the group back, ``code`` and ``reason`` say which, as in
-    the reason of a task, and ``until`` when that ends, if it is known. ``max_running`` and ``rate`` are its plan.
+    ``retrying`` counts the other tasks that wait to run again, after an error or a snooze. ``oldest_ready_at`` is the
+    arrival time of its oldest ready task, to about a second. If a pause, a snooze or a limit holds the group back, ``code``
+    and ``reason`` say which, as in the reason of a task, and ``until`` when that ends, if it is known. ``max_running`` and
+    ``rate`` are its plan.
     """
 
     queue: str
     name: str
     ready: int
     running: int
+    retrying: int
     oldest_ready_at: int | None
     code: Open[ReasonCode] | UnsetType = UNSET
     reason: str = ""
@@ -56,9 +60,24 @@ class Group(Reply, kw_only=True):
 
 
 class GroupsReply(TopLevelReply, kw_only=True):
-    """The groups, the one with the most ready tasks first."""
+    """The groups, sorted by their retrying and then their ready tasks, the most first."""
 
     groups: list[Group]
+
+
+def top_groups(groups: Iterable[Group], limit: int) -> list[Group]:
+    """Return up to ``limit`` groups, in the order of a :class:`GroupsReply`. Ties keep their order.
+
+    Half of the places, rounded up, are reserved for the largest backlogs, which a few retries each would otherwise hide.
+    """
+
+    def rank(group: Group) -> tuple[int, int]:
+        return -group.retrying, -group.ready
+
+    by_backlog = sorted(groups, key=lambda it: (-it.ready, -it.retrying))
+    reserved = (limit + 1) // 2
+    others = sorted(by_backlog[reserved:], key=rank)[: limit - reserved]
+    return sorted(by_backlog[:reserved] + others, key=rank)
 
 
 class ResumeGroupRequest(Document):

@@ -462,7 +462,8 @@ class Failure(NamedTuple):
     """A count of the tasks that failed in the same queue (``origin``) with the same error, and are now in ``queue``.
 
     ``first`` and ``last`` are the earliest and the latest ``modified`` of these tasks, which is the time of the failure
-    unless a task was claimed or changed since. ``examples`` are task ids, the newest first.
+    unless a task was claimed or changed since. ``examples`` are task ids, the newest first. Only ``OneFailure`` returns
+    a ``sample``: ids from among all the tasks.
     """
 
     queue: str
@@ -473,6 +474,7 @@ class Failure(NamedTuple):
     last: int = 0
     examples: tuple[str, ...] = ()
     example: str = ""  # ``error`` as the newest task has it, without masks
+    sample: tuple[str, ...] = ()
 
 
 class SpaceUse(NamedTuple):

@@ -134,6 +134,7 @@ class Groups(NamedTuple):
     queue: str
     limit: int = 1
     group: str | None = None
+    by_retrying: bool = False  # rank them by their retrying tasks first
 
 
 class Docs(NamedTuple):
@@ -203,7 +204,7 @@ class OneFailure(NamedTuple):
     """One error of a queue: the one that equals ``error``, or else the most frequent one that contains it.
 
     ``queue`` is the queue in which the tasks failed or in which they are now. Result: ``Failure | None``, with more
-    examples than :class:`Failures` gives.
+    examples than :class:`Failures` gives, and with a sample.
     """
 
     queue: str

@@ -214,11 +214,11 @@ async def _groups(service: ServiceApi, document: groups.GroupsRequest) -> Result
         document.queue, document.limit, None if document.group is UNSET else document.group
     )
     answer = await service.read(query, stale=document.consistency == "stale")
-    rows = [
-        it for it in answer.value if it.ready or it.running or it.retrying or it.pause or it.plan
-    ]
+    retrying = await service.read(query._replace(by_retrying=True), stale=True)
+    found = {it.name: it for it in [*retrying.value, *answer.value]}.values()
+    rows = [it for it in found if it.ready or it.running or it.retrying or it.pause or it.plan]
     documents = await group_documents(service, document.queue, rows)
-    return answer.index, groups.GroupsReply(groups=documents)
+    return answer.index, groups.GroupsReply(groups=groups.top_groups(documents, document.limit))
 
 
 async def _tasks(service: ServiceApi, document: wire.TasksRequest) -> Result:

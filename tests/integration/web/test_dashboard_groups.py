@@ -55,3 +55,19 @@ def test_group_filter_restricts_lists_and_actions_to_one_tenant(shop: Shop) -> N
     for group in ("shop-4", "shop-42"):
         client.delete_tasks(path="/sync", group=group, force=True)
     assert shop.errors_but_not_found() == []
+
+
+def test_queue_page_lists_retrying_groups_first(shop: Shop) -> None:
+    client, queue = shop.client, "/hooks/deliver"
+    client.put_many([Insert(queue, {}, group="down.example.org")] * 2 + [Insert(queue, {})])
+    for task in client.claim(queue, limit=3):
+        client.retry(task, delay="1h", err="TimeoutError: no response")
+    client.put_many([Insert(queue, {}, group="healthy.example.org")] * 5)
+    client.pause_group(queue, "down.example.org", reason="no response since Monday")
+    page = shop.open(f"queue.html?name={queue}")
+    groups = page.get_by_label("Groups")
+    expect(groups.locator(".id")).to_have_text(
+        ["down.example.org", "(none)", "healthy.example.org"]
+    )
+    expect(groups.locator("tr > :nth-child(4)")).to_have_text(["Retrying", "2", "1", "0"])
+    assert shop.errors == []

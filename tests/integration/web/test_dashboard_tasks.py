@@ -201,8 +201,8 @@ def test_queue_page_lists_largest_groups_and_what_holds_them_back(shop: Shop) ->
     rows = page.get_by_label("Groups").locator("tbody tr")
     expect(rows.locator(".id")).to_have_text(["acme", "<b>globex", "(none)"])
     expect(rows.locator("td:nth-child(2)")).to_have_text(["3", "2", "1"])
-    expect(rows.first).to_contain_text("paused")
-    expect(rows.first).to_contain_text("Plan: 20 running, 100/s")
+    expect(rows.nth(1)).to_contain_text("paused")
+    expect(rows.nth(1)).to_contain_text("Plan: 20 running, 100/s")
     assert page.get_by_label("Groups").evaluate("it => it.scrollWidth <= it.clientWidth")
     page.context.close()
     assert shop.errors == []

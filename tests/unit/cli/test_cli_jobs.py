@@ -305,6 +305,19 @@ def test_queues_set_changes_and_clears_plan_of_group(queue, client):
     assert (change("--clear"), client.settings()) == ([], [])
 
 
+@pytest.mark.parametrize("backlog", ["/shop/mail", "/shop/report"])
+def test_jobs_by_group_sorts_by_retrying_jobs_and_keeps_largest_backlog(queue, client, backlog):
+    client.put_many([Insert("/shop/mail", group=group) for group in "abbccc"])
+    for task in client.claim("/shop/mail", limit=6):
+        client.retry(task, delay="1h", err="timeout")
+    client.put_many([Insert(backlog, group="healthy")] * 9)
+    table = run(queue, "jobs", "/shop", "--by-group", "--limit", "3", "-o", "table").out
+    assert [" ".join(line.split()[1:5]) for line in table.splitlines()[:4]] == [
+        "GROUP WAITING RUNNING RETRYING", "c 0 0 3", "b 0 0 2", "healthy 9 0 0",
+    ]  # fmt: skip
+    assert [it.name for it in client.groups(backlog, limit=1)] == ["healthy"]
+
+
 def test_jobs_by_group_shows_backlogs_and_pauses(
     queue: MemoryQueue[ManualClock], client: Client
 ) -> None:
@@ -328,8 +341,8 @@ def test_jobs_by_group_shows_backlogs_and_pauses(
         for line in run(queue, "jobs", "/shop", "--by-group", "-o", "table").out.splitlines()
     ]
     assert rows[1:3] == [
-        "/shop/mail acme 2 0 2m00s the group acme is paused for another 58m00s (unpaid)",
-        "/shop/mail (none) 1 0 2m00s",
+        "/shop/mail acme 2 0 0 2m00s the group acme is paused for another 58m00s (unpaid)",
+        "/shop/mail (none) 1 0 0 2m00s",
     ]
     task = next(task for task in client.tasks("/shop/mail") if task.group)
     resume = client.reason(task.id).do.removeprefix("to end that now: raftq ")

@@ -66,6 +66,24 @@ async def test_shared_traits_skip_small_samples_and_unusable_values() -> None:
     assert await shared_by(*[b'{"a": "%s"}' % (b"x" * 201)] * 3) == set()
 
 
+@pytest.mark.parametrize("filters", [{}, {"group": "g"}])
+async def test_explain_samples_all_failed_tasks(
+    filters: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The newest tasks share an event, and every fourth one a host. Neither explains the error."""
+    monkeypatch.setattr("raftq_cluster.core.tables.sorted_list.MAX_PART", 16)
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    for number in range(200):
+        backend.clock_ms += 1
+        value = b'{"event": %d, "host": %d, "tls": true}' % (number // 50, number % 4)
+        await fail(service, value, group="g")
+    _, told = await explain(service, FailureRequest(queue="a", **filters))
+    await service.stop()
+    assert [(it.name, it.of) for it in told.shared if it.kind == "value"] == [("tls", 50)]
+
+
 async def test_failure_explains_error_of_retrying_tasks() -> None:
     service = Service(HeldBackend())
     await service.start()

@@ -110,6 +110,25 @@ async def test_problems_blame_release_only_if_it_ran_the_tasks_and_failures_rose
     await service.stop()
 
 
+@pytest.mark.parametrize(("releases", "is_blamed"), [("12", False), ("121", True), ("1", True)])
+async def test_problems_do_not_take_restart_for_deploy(releases: str, is_blamed: bool) -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    for release in releases:
+        await run_tasks(service, release, 9)
+        backend.clock_ms += MINUTE_MS
+    backend.clock_ms += 12 * MINUTE_MS
+    await find_problems(service)
+    service.claim(claim("a", claimant="vm-1.2.0123abcd+2"), MINUTE_MS, lambda *_: None)
+    await service.run([modify(inserts=[op.Insert("a", "held")])])
+    await run_tasks(service, "2", MIN_BLAMED_TASKS, "boom")
+    backend.clock_ms += 1_000
+    (problem,) = [it for it in (await find_problems(service))[1] if it.error == "boom"]
+    await service.stop()
+    assert (problem.before != "", "roll back" in problem.do) == (is_blamed, is_blamed)
+
+
 async def test_queue_history_keeps_steady_release_among_many_short_ones() -> None:
     steady = "vm-1.1.0123abcd+steady"
     history = QueueHistory(0)

@@ -117,6 +117,21 @@ def test_cancel_of_group_spares_child_with_undo_of_another_group(app, jobs, fetc
     assert handle.result() == 7
 
 
+@pytest.mark.parametrize("selection", ["--since 1m", "--key-prefix new"])
+def test_cancel_spares_unselected_workflow_and_its_child_with_undo(app, jobs, fetch, selection):
+    @app.workflow
+    async def sync(flow) -> int:
+        await flow.sleep("10m")
+        return await flow.options(undo=str).child(fetch.options(key="new"), 7)
+
+    handle = started(jobs, sync)
+    jobs.advance("10m")
+    assert "fetch" in run(jobs, f"jobs /shop {selection}").out
+    cancel(jobs, f"/shop {selection}")
+    jobs.advance("2h")
+    assert handle.result() == 7
+
+
 def test_second_cancel_spares_children_that_clean_up(app, jobs, fetch, log):
     @app.workflow
     async def sync(flow) -> None:

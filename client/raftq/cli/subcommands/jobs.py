@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 @click.option(
     "--by-group",
     is_flag=True,
-    help="Show the groups with the most waiting jobs, their oldest wait, their plans, and what holds them back.",
+    help="Show the groups with the most retrying or waiting jobs, their oldest wait, their plans, and what holds them back.",
 )
 @click.option(
     "--limit",
@@ -150,9 +150,9 @@ def _report_retrying(
 def _list_groups(
     invocation: Invocation, client: "Client", path: str, only: str | None, limit: int
 ) -> None:
-    """Print the largest groups of the functions under ``path``. A function without jobs can still have paused groups."""
+    """Print the top groups of the functions under ``path``. A function without jobs can still have paused groups."""
     from raftq.cli.columns import GROUPS
-    from raftq.wire.groups import MAX_GROUPS
+    from raftq.wire.groups import MAX_GROUPS, top_groups
     from raftq.wire.jobs import is_under, path_name
 
     idle = [name for name in served_functions(client) if is_under(name, path)]
@@ -165,8 +165,7 @@ def _list_groups(
     ]
     if path and not groups:
         warn_if_unknown_path(invocation, client, path)
-    largest = heapq.nlargest(limit, groups, key=lambda group: group.ready)
-    invocation.printer.rows(GROUPS, largest, now_ms=client.time())
+    invocation.printer.rows(GROUPS, top_groups(groups, limit), now_ms=client.time())
 
 
 def _count_by_function(

@@ -13,22 +13,29 @@ MAX_SCANNED: Final = 2_000  # groups that are compared per batch (1 to 2 ms of w
 
 
 def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:
-    """Return the groups with the most ready tasks. Each row shows its group as of the last batch."""
+    """Return the groups with the most ready or retrying tasks. Each row shows its group as of the last batch."""
     if query.group is not None:
         return [_stats(state, query.queue, query.group)]
     queue = state.queues.get(query.queue)
     own = [] if queue is None else queue.group_names()
     paused = [pause.group for pause in state.pauses.by_queue.get(query.queue, {}).values()]
     names = list(dict.fromkeys(own + [group for group in paused if group is not None]))
-    top: list[tuple[int, str]] = []
+
+    def rank(name: str) -> tuple[int, int, str]:
+        if queue is None:
+            return 0, 0, name
+        retrying = queue.retrying_in(name) if query.by_retrying else 0
+        return -retrying, -queue.ready_in(name), name
+
+    top: list[tuple[int, int, str]] = []
     for begin in range(0, len(names), MAX_SCANNED):
         batch = names[begin : begin + MAX_SCANNED]
-        top += [(0 if queue is None else -queue.ready_in(name), name) for name in batch]
+        top += map(rank, batch)
         top = nsmallest(query.limit, top)
         yield
     # Groups that only have a plan come last, because thousands of them must not hide one that runs or is paused.
     planned = nsmallest(query.limit, state.settings.plans.of_queue(query.queue))
-    listed = list(dict.fromkeys([name for _, name in top] + planned))
+    listed = list(dict.fromkeys([name for *_, name in top] + planned))
     return [_stats(state, query.queue, name) for name in listed[: query.limit]]
 
 

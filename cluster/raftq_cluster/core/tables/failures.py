@@ -5,7 +5,7 @@ exist, so it is the same on every node and after a restart, and snapshots do not
 """
 
 from collections.abc import Generator
-from itertools import islice
+from itertools import islice, pairwise
 from sys import maxsize
 from typing import Final, NamedTuple
 
@@ -59,19 +59,21 @@ class FailureTable:
         if not tasks.size:
             del self.tasks[key]
 
-    def row(self, key: ErrorKey, examples: int) -> Failure:
+    def row(self, key: ErrorKey, examples: int, sample_size: int) -> Failure:
         """Return the row of an error that has tasks, with the ids of up to ``examples`` (1 or more) of the newest."""
         tasks = self.tasks[key]
-        return _row(key, tasks.size, tasks.first().modified, tasks.last(examples))
+        row = _row(key, tasks.size, tasks.first().modified, tasks.last(examples))
+        sample = tasks.at(_sample_positions(tasks.size, sample_size))
+        return row._replace(sample=tuple([task.id for task in sample]))
 
     def rows_of_group(
-        self, keys: list[ErrorKey], examples: int, group: str
+        self, keys: list[ErrorKey], examples: int, sample_size: int, group: str
     ) -> Generator[None, None, dict[ErrorKey, Failure]]:
         """Return the rows of those errors that a group has, counting only its tasks. Yield between batches."""
         rows: dict[ErrorKey, Failure] = {}
         scanned = 0
         for key in keys:
-            position = (maxsize, "")
+            position, all_ids = (maxsize, ""), list[str]()
             while batch := self._batch_before(key, position):
                 position = _time_and_id(batch[-1])
                 if own := [task for task in batch if task.shared.group == group]:
@@ -79,7 +81,9 @@ class FailureTable:
                     if (newer := rows.get(key)) is not None:
                         ids, count = newer.examples + row.examples, newer.tasks + row.tasks
                         row = newer._replace(tasks=count, first=row.first, examples=ids[:examples])
-                    rows[key] = row
+                    all_ids += [task.id for task in own]
+                    sample = [all_ids[it] for it in _sample_positions(row.tasks, sample_size)]
+                    rows[key] = row._replace(sample=tuple(sample))
                 scanned += len(batch) + _SEEK_COST
                 if scanned >= MAX_SCANNED:
                     scanned = 0
@@ -89,6 +93,18 @@ class FailureTable:
     def _batch_before(self, key: ErrorKey, position: tuple[int, str]) -> list[Task]:
         tasks = self.tasks.get(key)  # the error can disappear between two batches
         return [] if tasks is None else list(islice(tasks.before(position), MAX_SCANNED))
+
+
+def _sample_positions(size: int, count: int) -> list[int]:
+    """Return one position from each of up to ``count`` equal parts of ``range(size)``.
+
+    The offset in a part varies by the golden ratio, because a fixed stride could follow a cycle, such as that of tenants.
+    """
+    bounds = sorted({size * part // count for part in range(1, count + 1)} | {0})
+    return [
+        start + (end - start) * (part * 618 % 1_000) // 1_000
+        for part, (start, end) in enumerate(pairwise(bounds))
+    ]
 
 
 def _row(key: ErrorKey, count: int, first_ms: int, newest: list[Task]) -> Failure:

@@ -119,15 +119,16 @@ const timings = ({ waited_ms: waited, ran_ms: ran, mean_batch_size: batchSize })
 
 const planOf = ({ max_running: slots, rate }) => [slots && `${exact(slots)} running`, rate].filter(Boolean).join(', ')
 
-const largestGroups = (groups, { name: queue, plans }) => html`
+const topGroups = (groups, { name: queue, plans }) => html`
   <section class="timings" aria-label="Groups">
-    <header><h2>Groups</h2><span class="note">largest backlogs</span></header>
-    ${table('plain', [['Group'], ['Waiting', 'n'], ['Running', 'n'], ['Oldest', 'n']],
-      groups.map(({ name, ready, running, oldest_ready_at: oldest, reason, ...plan }) => html`
-        <tr><td><span class="id">${name || '(none)'}</span>
-          ${planOf(plan) && html`<p class="note">Plan: ${planOf(plan)}</p>`}${reason && html`<p class="note">${reason}</p>`}</td>
-          <td class="n">${count(ready)}</td><td class="n">${count(running)}</td>
-          <td class="n">${oldest ? formatDuration(now() - oldest) : '–'}</td></tr>`))}
+    <header><h2>Groups</h2><span class="note">most retries, largest backlogs</span></header>
+    ${table('plain', [['Group'], ['Waiting', 'n'], ['Running', 'n'], ['Retrying', 'n'], ['Oldest', 'n']],
+      groups.map(({ name, ready, running, retrying, oldest_ready_at: oldest, reason, ...plan }) => html`
+        <tr><td><span class="id">${name || '(none)'}</span></td>
+          <td class="n">${count(ready)}</td><td class="n">${count(running)}</td><td class="n">${count(retrying)}</td>
+          <td class="n">${oldest ? formatDuration(now() - oldest) : '–'}</td></tr>
+        ${(planOf(plan) || reason) && html`<tr><td class="remarks" colspan="5">
+          ${planOf(plan) && html`<p class="note">Plan: ${planOf(plan)}</p>`}${reason && html`<p class="note">${reason}</p>`}</td></tr>`}`))}
     ${plans > groups.filter(planOf).length && html`<p class="note foot">Groups with a plan: ${exact(plans)}. To see more:
       <code>${line('raftq jobs', [queue], '--by-group')}</code></p>`}
   </section>`
@@ -222,7 +223,7 @@ class Queue extends Page {
               ${stats.kind === 'workflow' && html`<a href="${workflowsPage({ workflow: name, group })}">Search its workflows</a>`}</p>`}
         </section>
         <aside class="section" aria-label="Timings and settings">
-          ${groups.some((group) => group.name || planOf(group)) && largestGroups(groups, stats)}
+          ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}
           ${durations && timings(durations)}
           <h2>Settings</h2>
           <dl class="details">${settingsFor(name).map(({ name: key, title, kind, effect }) => {

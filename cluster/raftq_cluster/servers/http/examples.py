@@ -547,6 +547,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "name": "acme",
                     "ready": 1_200,
                     "running": 0,
+                    "retrying": 0,
                     "oldest_ready_at": 1_800_000_000_000,
                     "code": "snoozed",
                     "reason": "the group acme is snoozed for another 8s (HTTP 429)",

@@ -72,13 +72,16 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     # ``queue`` is where the tasks are now, and ``origin`` where they failed. Retried tasks have not moved.
     if request.retried:
         failure = failure._replace(origin=failure.queue)
-    failed = await _read_tasks(service, failure.queue, failure.examples) if failure.examples else []
+    # The newest tasks would share whatever was enqueued last.
+    failed = await _read_tasks(service, failure.queue, failure.sample)
     failed_traits = [_traits_of_task(row) for row in failed]
     other_traits = await _traits_of_successes(service, failure.origin) or [
         _traits_of_task(row) for row in await _read_tasks(service, failure.origin) if not row.err
     ]
     shared = list(_shared_traits(failed_traits, other_traits))
-    shared += await _shared_workers(service, failure, failed, retried=request.retried)
+    # Workers come and go, so they are compared within one short period.
+    newest = await _read_tasks(service, failure.queue, failure.examples)
+    shared += await _shared_workers(service, failure, newest, retried=request.retried)
     shared.sort(key=_excess, reverse=True)
     reply = FailureReply(
         failure=failure_documents(service, [failure], retried=request.retried)[0],

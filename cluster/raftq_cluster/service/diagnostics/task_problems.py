@@ -119,8 +119,15 @@ class _Deployments(NamedTuple):
         ]
         if not earlier:
             return _Cause()
-        previous = release_of(max(earlier, key=lambda period: period.until).worker)
-        if self.first_seen(queue, release) < self.first_seen(queue, previous):
+        last = max(earlier, key=lambda period: period.until)
+        previous = release_of(last.worker)
+        is_restart = any(  # the release had taken over long before
+            release_of(it.worker) == release
+            and it.since < began_at - SUSPECT_MS
+            and it.until >= last.until
+            for it in self.releases[queue]
+        )
+        if is_restart or self.first_seen(queue, release) < self.first_seen(queue, previous):
             return _Cause()
         return _Cause(f"The failures began {later} release {release} was deployed.", previous)
 

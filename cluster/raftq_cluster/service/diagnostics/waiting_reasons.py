@@ -258,6 +258,7 @@ async def group_documents(
             name=row.name,
             ready=row.ready,
             running=row.running - row.woken,
+            retrying=row.retrying,
             oldest_ready_at=row.oldest_ready_at,
         )
         if row.plan is not None:
