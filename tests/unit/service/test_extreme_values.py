@@ -78,6 +78,8 @@ MUST_MATCH: Final = {
     ("RequeueRequest", "path"),
     ("DeleteRequest", "path"),
     *[(f"{name}GroupRequest", "path") for name in ("Configure", "Pause", "Resume")],
+    *[(f"{name}ScheduleRequest", "group") for name in ("Pause", "Resume", "Trigger")],
+    *[(f"{name}WorkflowRequest", "key") for name in ("Signal", "Fork")],
     ("ConfigureRequest", "retention_ms"),
 }
 STORED_FORMS: Final = {"header": Header, "status": Waits, "journal": JournalEntry}
