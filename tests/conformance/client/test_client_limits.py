@@ -76,4 +76,4 @@ async def test_snooze_and_pause_hold_back_one_group(client, cluster):
     await client.resume_group("q", "x")
     await client.pause_group("q", "z", duration=0.1)
     await cluster.pass_time(101)
-    assert sorted(task.group for task in await client.claim("q", limit=9)) == [*"xzzz"]
+    assert sorted(task.group for task in await client.claim("q", limit=9)) == [*"xxzzz"]
