@@ -43,6 +43,11 @@ class Call(NamedTuple):
         }
 
 
+def _has_started(lines: Path) -> bool:
+    """Return whether a job has run or a call has ended. Jobs are enqueued before any worker has started."""
+    return any(not line.startswith('["enqueued"') for line in lines.read_text().splitlines())
+
+
 @dataclass
 class Application:
     """The calls of one round, and how often each job and step has run."""
@@ -68,7 +73,7 @@ class Application:
             )  # fmt: skip
         try:
             async with asyncio.timeout(WAIT_S):
-                while process.returncode is None and not (lines.stat().st_size or findings):
+                while process.returncode is None and not (_has_started(lines) or findings):
                     await asyncio.sleep(0.1)
             yield
             if not findings:
