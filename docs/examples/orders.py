@@ -16,7 +16,7 @@ def send(customer: str, order: int) -> float:
 @app.job(rate="10/s", max_running_per_group=2, attempts=8, backoff="2s")
 def push(customer: str, order: int) -> None:
     if wait_s := send(customer, order):
-        raise raftq.Snooze(wait_s, reason="HTTP 429", scope="group")
+        raise raftq.Snooze(min(wait_s, 3600), reason="HTTP 429", scope="group")
 
 
 def push_all(customer: str, orders: range) -> None:

@@ -209,13 +209,13 @@ def _definition(value: Any) -> Any:
 
 
 def _arguments(function: Any) -> str:
-    """Write the names of the arguments, and their defaults."""
+    """Write the names of the arguments, their defaults, and the ``*`` before those that need a keyword."""
     parameters = [
-        p
+        p.replace(annotation=p.empty, kind=max(p.kind, p.POSITIONAL_OR_KEYWORD))  # omits the "/"
         for name, p in inspect.signature(function).parameters.items()
         if name not in {"self", "client"}
     ]
-    return f"({', '.join(str(p.replace(annotation=p.empty)) for p in parameters)})"
+    return str(inspect.Signature(parameters))
 
 
 def _markdown(text: str) -> str:

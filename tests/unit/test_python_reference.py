@@ -66,6 +66,10 @@ def test_reference_has_every_exported_name():
     assert EXPORTS.keys() - sections().keys() == set()
 
 
+def test_reference_marks_keyword_only_parameters():
+    assert "pause_group(path, group, *, duration=0," in PAGE
+
+
 def test_reference_has_every_public_member():
     texts = {EXPORTS.get(name): text for name, text in sections().items()}
     missing = [

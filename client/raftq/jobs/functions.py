@@ -155,7 +155,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are waited
                 for automatically.
             after_any_end: run the job even if the jobs in ``after`` are cancelled, are deleted or expire.
-            priority: jobs with a higher priority run first; the default is 0. With an ``order`` other than
+            priority: of this function's jobs, those with a higher priority run first; the default is 0. It has no effect
+                between functions, so give an urgent one its own ``pool``. With an ``order`` other than
                 ``"priority"``, a job refuses it, and a workflow only passes it on to its children.
             group: a customer, a tenant or the like. Groups share the workers, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.

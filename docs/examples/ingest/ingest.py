@@ -51,7 +51,7 @@ def classify(tenant: str, excerpt: str) -> str:
     except urllib.error.HTTPError as error:
         if error.status != 429:
             raise
-        retry_after = float(error.headers["Retry-After"])
+        retry_after = min(max(float(error.headers["Retry-After"]), 1), 3600)
         raise raftq.Snooze(retry_after, reason="HTTP 429", scope="group") from None
 
 

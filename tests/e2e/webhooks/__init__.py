@@ -1,0 +1,1 @@
+"""The webhook example with real processes: ``scripts/e2e webhooks``."""
