@@ -418,7 +418,7 @@ def test_check_ignores_dead_letter_queue_unless_named():
 )
 def test_check_applies_only_the_age_to_tasks_behind_a_limit(reason, code):
     backlog = {"ready": 50, "oldest_ready_at": NOW_MS - 120_000}
-    group = Group(queue="emails", name="acme", running=0, code=reason, **backlog)
+    group = Group(queue="emails", name="acme", running=0, retrying=0, code=reason, **backlog)
     answers = {"queues": [queue(**backlog)], "groups": [group]}
     assert check("--max-ready", "0", "--max-ready-age", "3m", **answers).code == 0
     assert check("--warn-ready-age", "1m", "--max-ready-age", "3m", **answers).code == min(code, 1)

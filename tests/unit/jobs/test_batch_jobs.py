@@ -158,7 +158,8 @@ def test_current_jobs_has_job_of_each_item(app, jobs):
             ids.append((job.id, job.unique_id))
             job.then(other, item)
         if items == [0, 1]:
-            work.options(key="1").enqueue(7)  # a follow-up of the second job, whose key it has
+            # A follow-up of the second job, whose key it has.
+            work.options(key="1", replace=True).enqueue(7)
         return [OSError() if item == 0 else item for item in items]
 
     work, calls = define(app, body, is_async=False)
