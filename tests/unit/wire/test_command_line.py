@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from raftq.wire.command_line import command_line
+from raftq.wire.command_line import command_line, options_of
 
 
 @pytest.mark.parametrize(
@@ -19,3 +19,7 @@ from raftq.wire.command_line import command_line
 def test_command_line_keeps_names_from_parsing_as_options(names, line):
     assert command_line("raftq requeue", *names, options="--all") == line
     assert [word for word in shlex.split(line) if word in names] == list(names)
+
+
+def test_options_of_quotes_values() -> None:
+    assert options_of({"key_prefix": "a b", "since": 5}) == "--key-prefix 'a b' --since 5"

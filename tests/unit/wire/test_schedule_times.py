@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftq.wire.schedules import Schedule, _Cron
+from raftq.wire.schedules import Schedule, _Cron, has_fixed_times, utc_offset_ms
 
 
 def times(line: str, zone: str, after: str, count: int) -> list[str]:
@@ -109,3 +109,13 @@ def test_cron_search_that_is_set_back_continues_at_the_next_hour():
     search.dt = search.dt.replace(hour=11)
     search.tick()
     assert search.dt == datetime(2026, 1, 1, 13, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(("zone", "hours"), [("UTC", 0), ("Asia/Tokyo", 9)])
+def test_utc_offset_ms_is_that_of_zone(zone: str, hours: int) -> None:
+    assert utc_offset_ms(Schedule("0 9 * * *", timezone=zone), 0) == hours * 3_600_000
+
+
+def test_has_fixed_times_only_with_fixed_minute_and_hour() -> None:
+    lines = ("0 9 * * *", "0 * * * *", "*/5 9 * * *", "10s")
+    assert [has_fixed_times(Schedule(it)) for it in lines] == [True, False, False, False]

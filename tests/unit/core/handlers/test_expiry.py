@@ -305,3 +305,13 @@ def test_task_that_arrives_after_its_deadline_neither_runs_nor_blocks(table: Tas
     assert [row.id for row in claimed.tasks] == ["other"]
     table.pass_ms(1)
     assert ids(table, "/a") == ["other"]
+
+
+@pytest.mark.parametrize(("arrival", "left"), [(op.KEEP, 0), (op.DELAY, 1)])
+def test_expiry_counts_from_past_time_until_task_gets_new_one(arrival: int, left: int) -> None:
+    table = TaskTable()
+    optional = OptionalFields(expires_ms=1_000)
+    row = table.insert("/a", arrival=op.AT, ms=table.now_ms - 900, optional=optional)
+    table.change(row, arrival=arrival)
+    table.pass_ms(500)
+    assert len(table.tasks("/a")) == left

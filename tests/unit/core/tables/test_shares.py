@@ -76,3 +76,10 @@ def test_group_is_charged_although_its_other_tasks_have_lower_priority() -> None
         table.pass_ms(1_000)
         table.do(modify(changes=[change(row, arrival=op.DELAY)]))
     assert row.group == "s"
+
+
+def test_debts_with_equal_hashes_count_as_one() -> None:
+    scale = shares.Shares(overhead := Overhead())
+    for mark in (5, 7):
+        scale.add_debt("c0ffee", mark)
+    assert (scale.saved([]).debts, overhead.size_bytes) == ([("c0ffee", 7)], DEBT_BYTES)
