@@ -103,6 +103,8 @@ async def test_verify_reports_unreachable_member_as_silent(three):
     await three.start(silent)
     # It meets the entry in its log, which is young: so it can still say what it had.
     await three.until(lambda: three.backends[silent].status().ready)
+    # A ready node may so far be connected only to the leader.
+    await three.until(lambda: three.running(asked).engine.is_connected(silent))
     assert states(await verified(three, asked, found.entry))[silent] == SAME
 
 
