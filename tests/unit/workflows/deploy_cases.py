@@ -1337,3 +1337,91 @@ def bytes_of_dataclass_in_a_base64_model():
         a: bytes
 
     return New if release.is_new else Old, lambda: Old(b"hello"), lambda it, _: it.a == b"hello"
+
+
+@case
+def renamed_field_with_tax():
+    class Value(Renaming):
+        if release.is_new:
+            new: Tax = 0
+        else:
+            old: Tax
+
+    return Value, lambda: Value(old=100), Waits("convert it a second time")
+
+
+@case
+def renamed_field_beside_tax_in_list():
+    class Item(Renaming):
+        a: Tax
+        if release.is_new:
+            new: str = ""
+        else:
+            old: str
+
+    return list[Item], lambda: [Item(a=100, old="x")], Waits("convert it a second time")
+
+
+@case
+def renamed_field_beside_parsing_validator():
+    class Value(Renaming):
+        tags: Annotated[list[str], BeforeValidator(lambda text: text.split(","))]
+        if release.is_new:
+            new: str = ""
+        else:
+            old: str
+
+    return Value, lambda: Value(tags="a,b", old="x"), Waits("a validator has raised AttributeError")
+
+
+@case
+def filling_validator_one_field_added_and_one_removed():
+    class Item(BaseModel):
+        a: Tax
+        if release.is_new:
+            b: int | None = None
+        else:
+            c: int | None = None
+
+        @model_validator(mode="before")
+        @classmethod
+        def fill(cls, given):
+            return {name: given.get(name) for name in cls.model_fields}
+
+    return list[Item], lambda: [Item(a=100, c=1)], lambda it, _: (it[0].a, it[0].b) == (119, None)
+
+
+@case
+def union_member_removed_beside_its_namesake():
+    first = pydantic.create_model("Event", __base__=Paid, __module__="v1")
+    second = pydantic.create_model("Event", __base__=Declined, __module__="v2")
+    return (
+        first if release.is_new else first | second,
+        lambda: second(id="p", reason="r"),
+        Waits("a stored Event would now be read as another Event"),
+    )
+
+
+@case
+def union_member_removed_beside_the_same_generic():
+    class Box(BaseModel, Generic[T]):
+        item: T
+
+    return (
+        Box[Paid] if release.is_new else Box[Paid] | Box[Declined],
+        lambda: Box[Declined](item=Declined(id="p", reason="r")),
+        Waits("a stored Box would now be read as another Box"),
+    )
+
+
+@case
+def union_member_removed_that_had_no_type_parameter():
+    class Box(BaseModel, Generic[T]):
+        id: str
+        item: T
+
+    return (
+        Paid if release.is_new else Box[int] | Paid,
+        lambda: Box(id="p", item=1),
+        Waits("a stored Box would now be read as Paid"),
+    )

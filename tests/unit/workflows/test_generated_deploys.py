@@ -120,21 +120,30 @@ UNIONS = st.dictionaries(
     st.dictionaries(st.sampled_from(["reason", "url"]), st.sampled_from([..., ""])),
     min_size=1,
 )
+# The members stay in their module, move with the deploy, or differ only by their modules.
+NAMINGS = st.sampled_from(["shop.{name}", "{release}.{name}", "{name}.Event"])
 
 
-def members_of(kind, union):
-    return {
-        name: record(kind, name, {key: (str, it) for key, it in ({"id": ...} | fields).items()})
-        for name, fields in union.items()
-    }
+def members_of(kind, union, naming, release):
+    members = {}
+    for name, fields in union.items():
+        module, class_name = naming.format(name=name, release=release).split(".")
+        typed = {key: (str, it) for key, it in ({"id": ...} | fields).items()}
+        members[name] = record(kind, class_name, typed, module=module)
+    return members
 
 
 @pytest.mark.parametrize("pack", [codec.pack_validated, codec.pack], ids=["result", "argument"])
 @settings(max_examples=settings().max_examples // 2)
-@given(unions=st.tuples(UNIONS, UNIONS), kind=st.sampled_from(["model", "dataclass"]), place=PLACES)
-def test_unpack_reads_no_member_of_a_union_as_another(pack, unions, kind, place):
+@given(
+    unions=st.tuples(UNIONS, UNIONS),
+    kind=st.sampled_from(["model", "dataclass"]),
+    place=PLACES,
+    naming=NAMINGS,
+)
+def test_unpack_reads_no_member_of_a_union_as_another(pack, unions, kind, place, naming):
     for old, new in permutations(unions):
-        writers, readers = members_of(kind, old), members_of(kind, new)
+        writers, readers = members_of(kind, old, naming, "v1"), members_of(kind, new, naming, "v2")
         for name, cls in writers.items() if len(old) > 1 else ():
             value, text = cls(id="1", **dict.fromkeys(old[name], "given")), None
             with suppress(TypeError):  # the sender's own union is ambiguous
@@ -147,10 +156,11 @@ def test_unpack_reads_no_member_of_a_union_as_another(pack, unions, kind, place)
                 if all(key in old[name] for key, default in fields.items() if default is ...)
             ]
             try:
-                got = type(read(text, reduce(or_, readers.values()), place)).__name__
+                copy = read(text, reduce(or_, readers.values()), place)
             except TypeError as error:
                 assert not isinstance(error, codec.InvalidValue)  # noqa: PT017 - it may also be read
                 assert fitting != [name]
             else:
+                (got,) = (other for other, it in readers.items() if type(copy) is it)
                 is_renamed = name not in new and got not in old
                 assert got == name or is_renamed

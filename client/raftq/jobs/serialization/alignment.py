@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from raftq.jobs.serialization.hints import hint_of
-from raftq.jobs.serialization.records import compared_field_names, is_model
+from raftq.jobs.serialization.records import accepted_keys, compared_field_names, is_model
 
 
 def sort_sets(value: Any, json: Any) -> None:
@@ -33,13 +33,28 @@ def omitted_fields(value: Any, json: Any) -> Iterator[tuple[Any, str]]:
 
     It skips sets, which do not have the order of their JSON once they are read.
     """
+    return ((record, name) for record, name, _ in _omissions(value, json))
+
+
+def renamed_fields(value: Any, json: Any) -> list[tuple[Any, str]]:
+    """Return each model and field that a validator has filled, where ``json`` has a key that the model has lost."""
+    return [
+        (record, name)
+        for record, name, keys in _omissions(value, json)
+        if name in getattr(record, "model_fields_set", ())
+        and getattr(record, name) != type(record).model_fields[name].default
+        and keys.keys() - accepted_keys(record)
+    ]
+
+
+def _omissions(value: Any, json: Any) -> Iterator[tuple[Any, str, dict[str, Any]]]:
     for part, encoded in _aligned(value, json, (set, frozenset)):
         hint = hint_of(type(part))
         is_root = getattr(part, "__pydantic_root_model__", False)
         if hint.is_record and isinstance(encoded, dict) and not is_root:
             for name, field in (hint.fields or {}).items():
                 if field.is_stored and encoded.keys().isdisjoint((name, field.key, *field.aliases)):
-                    yield part, name
+                    yield part, name, encoded
 
 
 def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[tuple[Any, Any]]:

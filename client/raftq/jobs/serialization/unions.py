@@ -3,14 +3,16 @@
 JSON has no classes, so the library chooses a member by its keys, and may choose another one after a deploy. The writer
 therefore stores ``members``, which counts the instances of each class in each field, and ``rivals``, the classes of
 their unions. A reader refuses a value in which one class has lost an instance to another, unless that is a rename: the
-old name is in none of the reader's unions, and the new name was in none of the writer's.
+old name is in none of the reader's unions, and the new name was in none of the writer's. A class that only one
+side has may have moved, so it is compared by its name alone.
 
 Counts keep the meta small, and permit a validator to sort a list. They miss two classes that trade equally many instances
 within one field.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from itertools import product
 
 from raftq.jobs.serialization.alignment import omitted_fields
 from raftq.jobs.serialization.hints import Hint
@@ -19,8 +21,13 @@ from raftq.wire.job_header import ValueMeta
 
 
 def classes_in(members: Iterable[str]) -> set[str]:
-    """Return the names of the classes in a value's ``members``."""
+    """Return the ids of the classes in a value's ``members``."""
     return {key.rpartition(":")[2] for key in members}
+
+
+def name_in(class_id: str) -> str:
+    """Return the name of a class, without what its id says about its module."""
+    return class_id.partition("#")[0]
 
 
 def union_meta(members: dict[str, int], hint: Hint) -> ValueMeta:
@@ -40,21 +47,28 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
             read -= Counter(
                 meta_of(getattr(record, field, None), place_of(record, field))["members"]
             )
-    then, now = _by_field(stored, read), _by_field(read, stored)
+    unmoved = hint.class_ids & (classes_in(stored) | rivals)
+
+    def key_of(class_id: str) -> str:
+        return class_id if class_id in unmoved else name_in(class_id)
+
+    old_rivals, new_rivals = set(map(key_of, rivals)), set(map(key_of, hint.rivals))
+    then, now = _by_field(stored, read, key_of), _by_field(read, stored, key_of)
     for place, counts in then.items():
-        gained = sorted(now[place] - counts)
-        for lost in sorted(counts - now[place]):
-            still_exists = lost in hint.rivals and lost != "dict"
-            for other in gained:
-                if still_exists or (other in rivals and lost in rivals):
-                    raise TypeError(f"{name}: a stored {lost} would now be read as {other}")
+        for lost, gained in product(sorted(counts - now[place]), sorted(now[place] - counts)):
+            if (lost in new_rivals and lost != "dict") or {lost, gained} <= old_rivals:
+                old, new = name_in(lost), name_in(gained)
+                other = f"another {new}" if new == old else new
+                raise TypeError(f"{name}: a stored {old} would now be read as {other}")
 
 
-def _by_field(members: dict[str, int], others: dict[str, int]) -> dict[str | None, Counter[str]]:
+def _by_field(
+    members: dict[str, int], others: dict[str, int], key_of: Callable[[str], str]
+) -> dict[str | None, Counter[str]]:
     """Group counts by their field. The fields that ``others`` lacks may have been renamed, so they share a group."""
     shared = {key.rpartition(":")[0] for key in others}
     groups = defaultdict[str | None, Counter[str]](Counter)
     for key, count in members.items():
         place, _, cls = key.rpartition(":")
-        groups[place if place in shared else None][cls] += count
+        groups[place if place in shared else None][key_of(cls)] += count
     return groups
