@@ -1,6 +1,7 @@
 """Bytes of log entries: what they are for ever, and that no others are taken for them."""
 
 import json
+import zlib
 from typing import Any, Final
 
 import msgpack
@@ -19,6 +20,7 @@ from raftq_cluster.codec.entries import (
     split_entry,
 )
 from raftq_cluster.codec.errors import CodecError
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.trimming import trimmed_operation
 
 VECTORS: Final = json.loads(golden.ENTRIES.read_text(encoding="utf-8"))
@@ -44,6 +46,41 @@ def test_decode_entry_matches_golden_vectors(vector: Any) -> None:
 def test_encode_entry_matches_golden_vectors(vector: Any) -> None:
     segments = [encode_segment(golden.from_json(segment)) for segment in vector["segments"]]
     assert encode_entry(vector["now_ms"], vector["seed"], segments).hex() == vector["hex"]
+
+
+def claim_on(count: int, name_chars: int = 30) -> op.Claim:
+    names = tuple(f"/shop/{number}".ljust(name_chars, "x") for number in range(count))
+    return op.Claim(op.CLAIM, (), "w", names, 1_000, 1, False)
+
+
+@pytest.mark.parametrize("count", [16, 17, 1_000, 1_100])
+def test_decode_segment_restores_the_queues_of_a_claim(count: int) -> None:
+    claim = claim_on(count, 256)
+    assert decode_segment(encode_segment([claim])) == [claim]
+
+
+def test_encode_segment_compresses_a_wide_claim() -> None:
+    assert len(encode_segment([claim_on(500)])) < 500 * 30 / 5
+
+
+def test_decode_segment_reads_recorded_compressed_queues() -> None:
+    assert decode_segment(bytes.fromhex("91c70d01789c9bb43071611200082a0298")) == [("a", "b")]
+
+
+@pytest.mark.parametrize(
+    ("code", "data"),
+    [
+        pytest.param(2, zlib.compress(b"\x90"), id="unknown type"),
+        pytest.param(1, b"plain", id="not compressed"),
+        pytest.param(1, zlib.compress(b"\x90")[:-1], id="truncated"),
+        pytest.param(1, zlib.compress(b"\x90") + b"x", id="trailing bytes"),
+        pytest.param(1, zlib.compress(msgpack.packb([1])), id="no names"),
+        pytest.param(1, zlib.compress(msgpack.packb(["x" * 300_000])), id="too large"),
+    ],
+)
+def test_decode_segment_rejects_malformed_compressed_queues(code: int, data: bytes) -> None:
+    with pytest.raises(CodecError):
+        decode_segment(msgpack.packb([msgpack.ExtType(code, data)]))
 
 
 def test_entry_vectors_are_up_to_date() -> None:

@@ -9,10 +9,12 @@ from tests.support.state_machine.task_table import claim, configure
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
+from raftq_cluster.core.wide_claims import MAX_NARROW_QUEUES
 
 pytestmark = pytest.mark.asyncio
 
 QUEUES = ("/a", "/b")
+EMPTY_QUEUES = tuple(f"/empty{number}" for number in range(MAX_NARROW_QUEUES))
 CYCLES = 60
 STEPS = 12
 MAX_WAITING = 3  # in a larger crowd somebody else is always there to be woken
@@ -42,6 +44,7 @@ class Crowd:
         if self.node.service.waiting() >= MAX_WAITING:
             return
         queues = self.random.choice((QUEUES, QUEUES[:1], QUEUES[:1], QUEUES[1:]))
+        queues += self.random.choice(((), EMPTY_QUEUES))
         limit = self.random.choice((1, 1, 3))
         self.waiters.append(self.node.wait(*queues, limit=limit, lease_ms=5_000))
 

@@ -6,6 +6,7 @@ permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` c
 therefore cannot be used to evade the check.
 """
 
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 from raftq_cluster.core.positions import KIND
+from raftq_cluster.core.wide_claims import CACHED_CLAIMS, MAX_NARROW_QUEUES
 from raftq_cluster.service.checks.effects import EFFECTS
 
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
@@ -47,6 +49,17 @@ def tenant_of(principal: Principal) -> str:
 
 def refusal(grants: Grants, operation: Any) -> Refused | None:
     """Return a refusal if clients cannot send an operation, or the grants lack a permission on a name in it."""
+    if operation[KIND] == op.CLAIM and len(operation.queues) > MAX_NARROW_QUEUES:
+        return _wide_claim_refusal(tuple(grants), operation.queues)
+    return _refusal(grants, operation)
+
+
+@lru_cache(CACHED_CLAIMS)
+def _wide_claim_refusal(grants: Grants, queues: tuple[str, ...]) -> Refused | None:
+    return _refusal(grants, op.Claim(op.CLAIM, (), "", queues, lease_ms=0, limit=0, serial=False))
+
+
+def _refusal(grants: Grants, operation: Any) -> Refused | None:
     effects = EFFECTS.get(operation[KIND])
     if effects is None:
         return _NOT_FOR_CLIENTS

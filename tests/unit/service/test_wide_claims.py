@@ -1,0 +1,29 @@
+"""The caches for claims on many queues change no outcome."""
+
+import pytest
+
+from raftq.wire.documents import ClaimRequest
+from raftq_cluster.core.permissions import CLAIM
+from raftq_cluster.core.wide_claims import MAX_NARROW_QUEUES
+from raftq_cluster.service.access.permissions import refusal
+from raftq_cluster.service.protocol.requests import Refusal, claim_of
+
+QUEUES = [f"/shop/{number}" for number in range(MAX_NARROW_QUEUES + 1)]
+
+
+def claim_with(queue):
+    return claim_of(None, ClaimRequest(queues=[*QUEUES, queue]))
+
+
+def test_claim_of_checks_each_queue_each_time():
+    for _ in range(2):
+        assert claim_with(QUEUES[0]).queues == tuple(QUEUES)
+        with pytest.raises(Refusal):
+            claim_with("line\nbreak")
+
+
+def test_refusal_depends_on_the_grants_and_on_each_queue():
+    for _ in range(2):
+        assert refusal([("*", CLAIM)], claim_with("/bank")) is None
+        assert refusal([("/shop/*", CLAIM)], claim_with("/shop/more")) is None
+        assert refusal([("/shop/*", CLAIM)], claim_with("/bank")).code == "forbidden"
