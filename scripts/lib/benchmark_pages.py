@@ -87,8 +87,8 @@ SECTIONS: Final = {
     ),
 }  # fmt: skip
 README_ROWS: Final = (
-    ("Celery", DEFAULTS._replace(label="jobs of 1 KB with kept results; defaults: raftq has 1 slot, Celery 2 processes")),
-    ("Celery", SLOTS._replace(label="the same with `--concurrency 16` for both: raftq has threads, Celery processes")),
+    ("Celery", SLOTS._replace(label="jobs of 1 KB with kept results; `--concurrency 16`: raftq has threads, Celery processes")),
+    ("Celery", DEFAULTS._replace(label="the same with defaults: raftq has 1 slot, Celery 2 processes")),
     ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`; one caller, 2 worker processes")),
     ("blitzq", ENQUEUES._replace(label="enqueues of empty jobs; one async caller")),
     ("DBOS", WORKFLOWS._replace(label="workflows of ten empty steps; 50 at a time in one process")),
