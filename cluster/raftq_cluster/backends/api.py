@@ -111,8 +111,6 @@ class Load(NamedTuple):
     disk_room: NodeLimit = NO_LIMIT
     max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
     overhead_bytes: int = 0  # see ``core.tables.overhead``
-    # After a crash, this node applies the entries after this one again. A snapshot counts from its start.
-    snapshot_index: int = sys.maxsize
     log_format: int = 1  # as in ``Status``
     seq: int = 0  # the latest insertion number of a task
 
@@ -417,6 +415,10 @@ class EventListener(Protocol):
 
     def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
         """Called after :meth:`applied` with the entry's events for the job history, if it has any."""
+        ...
+
+    async def flush_history(self) -> None:
+        """Called before a snapshot takes effect, after which a restart cannot replay its entries. Takes a few seconds at most."""
         ...
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:

@@ -36,6 +36,7 @@ WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 # A write is postponed while the buffer grows by this much in each interval, but only for so many intervals.
 BUSY_BYTES: Final = 256 * 2**10
 MAX_INTERVALS: Final = 10
+FLUSH_S: Final = 3.0  # how long a snapshot waits for a write
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
 REPAIR_TRANSACTIONS: Final = 200  # for deletions, before the gaps are filled
 EXPIRY_INTERVAL_S: Final = 60.0
@@ -81,6 +82,7 @@ class History:
         self._rounds = count()  # of repairs
         self._writing = asyncio.Lock()
         self._has_batch = asyncio.Event()
+        self._next_write = asyncio.Event()  # set when the next background write has ended
         self._tasks: list[asyncio.Task[None]] = []
         self._failures = {job: LastingFailure(what) for job, what in _FAILURES.items()}
 
@@ -158,7 +160,7 @@ class History:
             with suppress(BackendError):  # open the files before clients can use up the descriptors
                 await self._database.read(store.coverage())
         jobs: dict[str, tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = {
-            "write": (self.write, self._wait_for_batch),
+            "write": (self._write_batch, self._wait_for_batch),
             "repair": (partial(self.repair, peers), partial(asyncio.sleep, REPAIR_INTERVAL_S)),
             "purge": (self.purge, partial(asyncio.sleep, REPAIR_INTERVAL_S)),
             "expire": (partial(self.expire, peers), partial(asyncio.sleep, EXPIRY_INTERVAL_S)),
@@ -200,8 +202,7 @@ class History:
         """Wait until a write is due.
 
         Jobs end in another order than that of their ids, so a transaction rewrites most pages of a backlog's part of
-        that index, however few rows it adds. A busy node therefore collects a full batch (``scripts/bench job-writes``),
-        but only of entries that it would replay after a crash.
+        that index, however few rows it adds. A busy node therefore collects a full batch (``scripts/bench job-writes``).
         """
         recorder, size_bytes = self._recorder, 0
         for _ in range(MAX_INTERVALS):
@@ -209,11 +210,24 @@ class History:
                 async with asyncio.timeout(WRITE_INTERVAL_S):
                     await self._has_batch.wait()
                 break
-            is_busy = recorder.size_bytes >= size_bytes + BUSY_BYTES
-            if not is_busy or not recorder.is_after(self._backend.load().snapshot_index):
+            if recorder.size_bytes < size_bytes + BUSY_BYTES:
                 break
             size_bytes = recorder.size_bytes
         self._has_batch.clear()
+
+    async def _write_batch(self) -> None:
+        this_write, self._next_write = self._next_write, asyncio.Event()
+        try:
+            await self.write()
+        finally:
+            this_write.set()
+
+    async def flush(self) -> None:
+        """Have the background task write at once, and wait up to ``FLUSH_S`` for it. Raises nothing."""
+        if self._tasks:
+            self._has_batch.set()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._next_write.wait(), FLUSH_S)
 
     async def write(self) -> None:
         """Write the events of all entries that have been applied."""

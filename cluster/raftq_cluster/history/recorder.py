@@ -66,10 +66,6 @@ class Recorder:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def is_after(self, index: int) -> bool:
-        """Return whether all entries in the buffer are newer than the log entry ``index``."""
-        return not self._entries or self._entries[0].log_index > index
-
     def has_events(self) -> bool:
         """Return whether a record or an attempt waits to be written."""
         return any(entry.events for entry in self._entries)

@@ -34,6 +34,9 @@ class ReplayedHistory:
     def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
         self._recorder.add(index, now_ms, events)
 
+    async def flush_history(self) -> None:
+        """Do nothing, because :meth:`write` follows the replay."""
+
     async def write(
         self,
         database: Database,

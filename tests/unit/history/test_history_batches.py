@@ -7,16 +7,14 @@ import pytest
 from tests.unit.history.test_history_replicas import Log, Replica
 from tests.workflows.simulation import VirtualLoop
 
-from raftq_cluster.backends.api import Load
 from raftq_cluster.history import keeper, store
 
 TICK_S = keeper.WRITE_INTERVAL_S / 4
 
 
-async def intervals_until_write(loop: VirtualLoop, snapshot_in: int | None, busy_for: int) -> int:
-    """End large tasks for ``busy_for`` intervals. The backend begins a snapshot in the interval ``snapshot_in``."""
-    log, snapshot_index = Log(), 0
-    log.load = lambda: Load(0, 0, 0, 0, snapshot_index=snapshot_index)  # type: ignore[method-assign]
+async def intervals_until_write(loop: VirtualLoop, busy_for: int) -> int:
+    """End large tasks for ``busy_for`` intervals."""
+    log = Log()
     node = Replica(log)
     await node.history.write()
     await node.history.start()
@@ -25,23 +23,41 @@ async def intervals_until_write(loop: VirtualLoop, snapshot_in: int | None, busy
     while not await node.database.read(store.last_expiry()):
         intervals += 1
         await log.end("x" * (keeper.BUSY_BYTES if intervals <= busy_for else 1))
-        if intervals == snapshot_in:
-            snapshot_index = log.status().index
         await loop.advance(keeper.WRITE_INTERVAL_S)
     await node.history.stop()
     return intervals
 
 
 @pytest.mark.parametrize(
-    ("snapshot_in", "busy_for", "expected"),
-    [(None, 0, 1), (None, 2, 3), (None, sys.maxsize, keeper.MAX_INTERVALS), (2, sys.maxsize, 2)],
+    ("busy_for", "expected"), [(0, 1), (2, 3), (sys.maxsize, keeper.MAX_INTERVALS)]
 )
-def test_history_postpones_a_write_only_while_it_is_busy_and_could_replay_the_events(
-    snapshot_in: int | None, busy_for: int, expected: int
-) -> None:
+def test_history_postpones_a_write_only_while_it_is_busy(busy_for: int, expected: int) -> None:
     loop = VirtualLoop()
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
-        assert runner.run(intervals_until_write(loop, snapshot_in, busy_for)) == expected
+        assert runner.run(intervals_until_write(loop, busy_for)) == expected
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_flush_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> None:
+    async def run() -> None:
+        node = Replica(log := Log())
+        await node.history.write()
+        await node.history.start()
+        await log.end("a")
+        if is_stuck:
+            await node.history._writing.acquire()
+        flushing = asyncio.create_task(node.history.flush())
+        await loop.advance(TICK_S)
+        assert flushing.done() == bool(await node.database.read(store.last_expiry())) != is_stuck
+        await loop.advance(keeper.FLUSH_S)
+        assert flushing.result() is None
+        if is_stuck:
+            node.history._writing.release()
+        await node.history.stop()
+
+    loop = VirtualLoop()
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(run())
 
 
 @pytest.mark.asyncio

@@ -11,12 +11,14 @@ from contextlib import closing
 from math import inf
 from typing import Any, Final, NamedTuple
 
+from raftq_cluster.backends.api import EventListener
 from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.log_connection import START, Position, UnusableLogError
 from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.postgres.values import row_id
+from raftq_cluster.backends.start_progress import StartProgress
 from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS
@@ -51,6 +53,7 @@ WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part
 _DELETE: Final = """
 DELETE FROM {schema}.snapshot WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part < $1 + $2
 """
+_PART_COUNT: Final = "SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot"
 _NEWEST: Final = "SELECT coalesce(max(index), 0) FROM {schema}.snapshot"
 # Keeps the entries from $1 on, whatever their size.
 _COMPACT_BEFORE: Final = (
@@ -74,7 +77,7 @@ class LoadedState(NamedTuple):
     position: Position
 
 
-async def load(primary: Primary) -> LoadedState:
+async def load(primary: Primary, progress: StartProgress | None = None) -> LoadedState:
     """Load the latest snapshot, yielding to the event loop between parts. Without one, return an empty state.
 
     Raises:
@@ -86,7 +89,9 @@ async def load(primary: Primary) -> LoadedState:
     try:
         with gc_paused():
             async with connection.transaction("ISOLATION LEVEL REPEATABLE READ"):
-                async for index, id_, log_format, records in _parts(connection, database.schema):
+                async for index, id_, log_format, records in _parts(
+                    connection, database.schema, progress
+                ):
                     if log_format > NEWEST:
                         raise UnusableLogError(
                             f"the snapshot has format {log_format}, which is newer than this raftq: install a newer one"
@@ -105,10 +110,15 @@ async def load(primary: Primary) -> LoadedState:
     return LoadedState(restore.machine, position)
 
 
-async def _parts(connection: Connection, schema: str) -> AsyncIterator[Any]:
+async def _parts(
+    connection: Connection, schema: str, progress: StartProgress | None
+) -> AsyncIterator[Any]:
     """Yield the rows of the snapshot, a few for each statement."""
     sql, first = _LOAD.format(schema=schema), 0
+    count = await connection.fetchval(_PART_COUNT.format(schema=schema))
     while rows := await connection.fetch(sql, first, _PARTS_PER_STATEMENT):
+        if progress is not None:
+            progress.note_loaded(first, count)
         first += _PARTS_PER_STATEMENT
         for row in rows:
             yield row
@@ -146,7 +156,9 @@ class SnapshotWriter:
         self._log_bytes += entry_bytes
         self._peak_stored_bytes = max(self._peak_stored_bytes, stored_bytes)
 
-    def start(self, machine: Machine, position: Position) -> None:
+    def start(
+        self, machine: Machine, position: Position, events: EventListener | None = None
+    ) -> None:
         """Start writing a snapshot of the current state, which must be due."""
         self._is_requested, self._retry_at_s = False, inf
         if self._has_drained(machine):  # an earlier snapshot of another node is no substitute
@@ -155,7 +167,7 @@ class SnapshotWriter:
         with gc_paused():
             snapshot = machine.snapshot(RECORDS)
             freeze_large_state(len(machine.tasks))
-        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position))
+        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position, events))
 
     def request(self) -> None:
         """Make a snapshot due."""
@@ -198,10 +210,14 @@ class SnapshotWriter:
             await asyncio.wait([self._task])
             self._task = None
 
-    async def _write(self, snapshot: Snapshot, log_format: int, position: Position) -> None:
-        began_s = time.monotonic()
+    async def _write(
+        self, snapshot: Snapshot, log_format: int, position: Position, events: EventListener | None
+    ) -> None:
         connection = None
         try:
+            if events is not None:
+                await events.flush_history()
+            began_s = time.monotonic()
             connection = await self._primary.connect()
             # Use one transaction, so that a crash leaves nothing behind and other nodes see the old snapshot until the
             # new one is complete.
@@ -264,7 +280,7 @@ async def store(
     connection: Connection, schema: str, snapshot: Snapshot, log_format: int, position: Position
 ) -> None:
     """Replace the snapshot, and mark the values that it does not use. The caller's transaction has the snapshot lock."""
-    count = await connection.fetchval(f"SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot")  # noqa: S608 - validated name
+    count = await connection.fetchval(_PART_COUNT.format(schema=schema))
     for first in range(0, count, _PARTS_PER_STATEMENT):
         await connection.fetch(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)
     encode = FORMATS[log_format].encode_local_chunk

@@ -135,6 +135,7 @@ class RaftNode:
         self._in_thread = env.in_thread
         self._monotonic = env.monotonic
         self._is_started = False  # true once ``open`` has finished waiting for a leader
+        self._last_index_at_start = files.store.wal.memory.last_index
         self._timer: asyncio.TimerHandle | None = None  # calls ``_tick``
         self._last_write_number = files.store.last_number  # as of the last ``_tick``
 
@@ -529,6 +530,8 @@ class RaftNode:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def _run_periodic_checks(self) -> None:
+        replay_end = min(self._last_index_at_start, self.engine.core.commit_index)
+        self._files.progress.note_replayed(self.applier.index, replay_end)
         self._check_disk_space()
         self._mark_idle_log()
         self._receiver.tick()
@@ -560,7 +563,7 @@ class RaftNode:
         machine, file_bytes = self.applier.machine, self._files.store.inventory.total_bytes
         disk = self.disk_left_bytes, machine.stored_bytes, file_bytes
         limits = self._disk_space.room(), self._others_max_memory
-        rest = machine.overhead_bytes(), self._compactor.newest_index, machine.rules, machine.seq
+        rest = machine.overhead_bytes(), machine.rules, machine.seq
         return Load(*machine.usage(), *disk, machine.keys.bytes_by_token, *limits, *rest)
 
     def _check_other_members(self) -> None:

@@ -141,6 +141,10 @@ class EventFeed:
         """Take the marks of the log entry ``index``."""
         self._history.record_history(index, now_ms, marks)
 
+    async def flush_history(self) -> None:
+        """See ``EventListener.flush_history``."""
+        await self._history.flush()
+
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:
         """Take the ids of the tasks whose logs have grown, and of the docs that were written."""
         self.rates.tally.note_progress(now_ms, ids)

@@ -6,6 +6,7 @@ import gc
 import sys
 import weakref
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
@@ -14,6 +15,7 @@ from tests.support.virtual.raft_operations import drop, put
 
 from raftq_cluster.backends.api import Load
 from raftq_cluster.backends.raft.log_entries import Member, proposals_command
+from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.backends.raft.snapshots.compaction import (
     CONSIDER_EVERY,
     DRAIN_BYTES,
@@ -168,20 +170,54 @@ async def test_snapshot_is_due_after_many_small_operations(per_operation, monkey
         assert tasks_in_snapshot == (first + per_operation) // 20 * 20
 
 
-async def test_load_reports_a_snapshot_from_its_start(monkeypatch):
-    node = await RaftNode(VirtualDisk()).start()
-    await node.do(put("t"))
-    compactor, write, seen = node.backend._node._compactor, Compactor._write, []
+@pytest.fixture
+def cheap_log(monkeypatch):
+    """A log whose size makes no snapshot due."""
+    monkeypatch.setattr(compaction, "MIN_CHEAP_OPERATIONS", 20)
+    return Log(VirtualDisk(), bounds=BOUNDS._replace(min_bytes_between=1 << 30))
 
-    def note_and_write(*arguments):
-        seen.append(node.backend.load().snapshot_index)
-        return write(*arguments)
 
-    monkeypatch.setattr(Compactor, "_write", note_and_write)
-    assert node.backend.load().snapshot_index == 0
-    await compactor.next_snapshot()
-    assert seen == [node.backend.load().snapshot_index] == [node.backend.status().index]
-    await node.backend.stop()
+async def operations_until_snapshot(log):
+    before = log.snapshots()
+    for operations in range(2, 2_000, 2):
+        log.do(put("brief"), drop("brief", 0))
+        log.upkeep.consider()
+        await log.upkeep_done()
+        if log.snapshots() != before:
+            return operations
+    return None
+
+
+async def test_cheap_snapshot_waits_in_proportion_to_the_current_state(cheap_log):
+    while_empty = await operations_until_snapshot(cheap_log)
+    assert 20 <= while_empty < 50
+    cheap_log.do(put("large", value=bytes(400 * compaction.CHEAP_BYTES_PER_OPERATION)))
+    assert 420 <= await operations_until_snapshot(cheap_log) < 600
+    cheap_log.do(drop("large", 0))
+    assert await operations_until_snapshot(cheap_log) <= while_empty
+
+
+async def test_cheap_snapshot_keeps_the_log_for_a_member_that_is_away(cheap_log):
+    for _ in range(3):
+        assert await operations_until_snapshot(cheap_log)
+    assert cheap_log.store.wal.memory.first_index == 1
+
+
+async def test_cheap_snapshot_waits_for_the_end_of_the_replay(cheap_log):
+    cheap_log.upkeep.is_replaying = True
+    assert await operations_until_snapshot(cheap_log) is None
+
+
+async def test_snapshot_takes_effect_only_after_the_history_is_written():
+    log, seen = Log(VirtualDisk()), []
+
+    async def flush_history():
+        seen.append(log.snapshots())
+
+    log.applier.on_events(Mock(flush_history=flush_history))
+    before = log.snapshots()
+    await log.snapshot()
+    assert seen == [before]
 
 
 async def test_snapshot_is_considered_every_few_entries():

@@ -101,6 +101,11 @@ class Applier:
         if listener is not None:
             listener.restart(self.index, self.machine.now_ms)
 
+    async def flush_history(self) -> None:
+        """See ``EventListener.flush_history``."""
+        if self._event_listener is not None:
+            await self._event_listener.flush_history()
+
     def on_digest(self, listener: Callable[[int], None]) -> None:
         """Call ``listener`` with the index of each entry that requests a state digest, right after applying it."""
         self._digest_listener = listener

@@ -1,8 +1,9 @@
 """Decide when to take a snapshot, take it, and delete the log entries that it makes unnecessary.
 
 A snapshot is due when the log has grown long, the state has shrunk, value files can be freed, or the disk is nearly
-full. The event loop writes the state in slices and serves requests between them; another thread syncs the file. A
-stopping node takes no snapshot, because it starts in the same way as after a crash.
+full, and also when it is cheap compared with the replay that it saves. The event loop writes the state in slices and
+serves requests between them; another thread syncs the file. A stopping node takes no snapshot, because it starts in the
+same way as after a crash.
 
 The compactor also estimates the size of the next snapshot, so that new tasks leave space for it on the disk.
 """
@@ -39,6 +40,10 @@ MAX_ENTRIES_LAGGING: Final = 500_000
 # With a fifth as many, snapshots took a third of the CPU time for a backlog of jobs (``scripts/bench job-writes``).
 MIN_OPERATIONS_BETWEEN: Final = 250_000
 SNAPSHOT_BYTES_PER_OPERATION: Final = 200
+# A small state need not wait that long. Its snapshot is cheap after this many operations, and one more for every so
+# many bytes of the state: it then takes a few percent of their CPU time (``scripts/bench restart``).
+MIN_CHEAP_OPERATIONS: Final = 20_000
+CHEAP_BYTES_PER_OPERATION: Final = 25
 # A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
 # of it, but not beyond the size of those values.
 MAX_LOG_RATIO: Final = 8
@@ -58,6 +63,7 @@ RETRY_S: Final = 30.0
 # key in a snapshot relative to its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
+OVERHEAD_SHARE: Final = 0.2  # the same for queues, groups, plans and links
 # Finishing a task adds the idempotency keys of a claim and a modify to the last and the next snapshot, long before its
 # value file can be deleted. So each task reserves this much disk space, up to the limit of all keys.
 DRAIN_BYTES: Final = 400
@@ -148,17 +154,11 @@ class Compactor:
         # The work in the background. There is at most one task, and ``_guard`` clears ``_task`` when it ends.
         self._task: asyncio.Task[None] | None = None  # takes a snapshot or deletes log segments
         self._writer: SnapshotWriter | None = None  # set while a snapshot is being written
-        self._begun_index = 0
 
     @property
     def last_bytes(self) -> int:
         """The size of the newest snapshot's file."""
         return self._last_bytes
-
-    @property
-    def newest_index(self) -> int:
-        """The last entry of the newest snapshot, even if that is not complete."""
-        return max(self._last_index, self._begun_index)
 
     def consider(self) -> None:
         """Begin a snapshot if one is due."""
@@ -264,6 +264,7 @@ class Compactor:
     def _is_due(self) -> bool:
         is_new = self._applier.index > self._last_index
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
+        is_wanted = is_wanted or self._is_cheap()
         # Emptying sparse files changes no entry, so the snapshot of the same entry is then written again.
         is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
         is_due = is_due or (self._awaited is not None and not self._awaited.done())
@@ -285,6 +286,14 @@ class Compactor:
             or self._applier.operations - self._last_operations >= operations
             or self._log_bytes() >= bound
         )
+
+    def _is_cheap(self) -> bool:
+        """Return whether a snapshot costs little, compared with the operations since the last one."""
+        spare = self._applier.operations - self._last_operations - MIN_CHEAP_OPERATIONS
+        if spare < 0 or self.is_replaying:
+            return False
+        overhead_bytes = self._applier.machine.overhead_bytes() * OVERHEAD_SHARE
+        return spare * CHEAP_BYTES_PER_OPERATION >= self._raw_estimate_bytes() + overhead_bytes
 
     def _has_state_shrunk(self) -> bool:
         """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
@@ -385,14 +394,13 @@ class Compactor:
         applier = self._applier
         if applier.poison is not None:  # a restart would load the half changed state, and diverge
             return
-        started_s, awaited = _now_s(), self._awaited
+        started_s, awaited, is_cheap = _now_s(), self._awaited, self._is_cheap()
         index, term = applier.index, self._wal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
         transfer_bytes, operations = self._transfer_bytes(), applier.operations
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
         usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
-        self._begun_index = index
         self._writer = writer = self._store.snapshots.begin(index, term, meta)
         with gc_paused():  # the garbage collector must not scan the long lists that this makes
             records = applier.machine.snapshot(self._records_per_slice())
@@ -414,7 +422,7 @@ class Compactor:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
             _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size, seconds)
-            self._trim_log(index)
+            self._trim_log(index, is_cheap=is_cheap)
             await self._in_thread(self._store.snapshots.prune)
             if awaited is not None and not awaited.done():
                 awaited.set_result(usage)
@@ -436,6 +444,7 @@ class Compactor:
                 await self._in_thread(writer.sync)
             await asyncio.sleep(0)
         writer.value_bytes = usage.value_bytes
+        await self._applier.flush_history()
         await self._in_thread(writer.finish)
         return True
 
@@ -449,9 +458,11 @@ class Compactor:
         self._last_bytes = size
         self._last_value_bytes = value_bytes
 
-    def _trim_log(self, index: int, lowest: int = 0) -> None:
+    def _trim_log(self, index: int, lowest: int = 0, *, is_cheap: bool = False) -> None:
         """Delete the entries up to ``index``, except the newest and those that lagging followers need, from ``lowest`` on."""
         wal, limits = self._wal, self._limits
+        if is_cheap:  # These are frequent, and only the leader knows whether a member is away.
+            limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)
         if self._is_segment_needed_back(index):
             lowest = max(lowest, (wal.oldest_segment_end() or 0) + 1)
         needed = self._needed_from()

@@ -21,6 +21,7 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotReader
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.backends.raft.storage.value_inventory import Usage, ValueInventory
+from raftq_cluster.backends.start_progress import StartProgress
 from raftq_cluster.backends.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS, Format, Formats
@@ -44,7 +45,10 @@ class RecoveredState(NamedTuple):
 
 
 def recover(
-    store: Store, first_members: tuple[Member, ...], formats: Formats = FORMATS
+    store: Store,
+    first_members: tuple[Member, ...],
+    formats: Formats = FORMATS,
+    progress: StartProgress | None = None,
 ) -> RecoveredState:
     """Load the newest snapshot. Blocks; may run in another thread.
 
@@ -61,7 +65,7 @@ def recover(
         assert reader is not None
     try:
         usage = Usage(reader.info.index, store.values.numbers())
-        applier = load_snapshot(reader, formats, usage)
+        applier = load_snapshot(reader, formats, usage, progress)
         _list_value_files(store, usage)
         _pin_config_entries(store)
         members = _current_members(store, applier)
@@ -100,13 +104,19 @@ def _list_value_files(store: Store, usage: Usage) -> None:
     store.inventory.end_snapshot(usage)
 
 
-def read_records(reader: SnapshotReader, codec: Format, usage: Usage) -> Iterator[list[Record]]:
+def read_records(
+    reader: SnapshotReader, codec: Format, usage: Usage, progress: StartProgress | None = None
+) -> Iterator[list[Record]]:
     """Yield the records of a snapshot in this node's directory, chunk by chunk, and add their references to ``usage``.
 
     Raises:
         CodecError: a chunk is malformed.
     """
+    read_bytes = 0
     for chunk in reader.chunks():
+        read_bytes += len(chunk)
+        if progress is not None:
+            progress.note_loaded(read_bytes, reader.size)
         records = codec.decode_local_chunk(chunk)
         try:
             usage.add(references.in_records(records))
@@ -115,11 +125,13 @@ def read_records(reader: SnapshotReader, codec: Format, usage: Usage) -> Iterato
         yield records
 
 
-def load_snapshot(reader: SnapshotReader, formats: Formats, usage: Usage) -> Applier:
+def load_snapshot(
+    reader: SnapshotReader, formats: Formats, usage: Usage, progress: StartProgress | None = None
+) -> Applier:
     """Return the state in a snapshot of this node, and add its references to ``usage``. Blocks."""
     members, log_format = read_snapshot_meta(reader.config, formats)
     with gc_paused():
-        machine = restore(read_records(reader, formats[log_format], usage), log_format)
+        machine = restore(read_records(reader, formats[log_format], usage, progress), log_format)
         freeze_large_state(len(machine.tasks))
     return Applier(machine, reader.info.index, members, formats)
 
