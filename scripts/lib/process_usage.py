@@ -27,8 +27,17 @@ def cpu_s(pid: int) -> float:
 
 def written_bytes(pid: int) -> int:
     """Return the bytes that a process has caused to be written to disks, in whole pages."""
+    return _io_counter(pid, "write_bytes:")
+
+
+def output_bytes(pid: int) -> int:
+    """Return the bytes that a process has passed to ``write``, for files and sockets."""
+    return _io_counter(pid, "wchar:")
+
+
+def _io_counter(pid: int, name: str) -> int:
     lines = Path(f"/proc/{pid}/io").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
+    return next(int(line.split()[1]) for line in lines if line.startswith(name))
 
 
 def directory_bytes(directory: Path) -> int:

@@ -90,8 +90,13 @@ PROGRAMS = (
     Program("large-state", "large_state.py", is_long=True),
     Program("backlog", "backlog.py", ("100000", "16384"), is_long=True, takes_scale=True),
     Program("backlog", "backlog.py", ("1000000", "1024"), is_long=True, takes_scale=True),
+    *(
+        Program("restart", "restart.py", flags, is_long=True, takes_scale=True, is_portable=True)
+        for flags in ((), ("--keep",), ("--backlog", "1000000"), ("--postgres",))
+    ),
+    Program("functions", "many_functions.py", is_long=True, takes_scale=True, is_portable=True),
     Program(
-        "restart",
+        "backlog-restart",
         "backlog.py",
         ("1000000", "1024", "--alone"),
         is_long=True,
