@@ -2,8 +2,8 @@
 
 usage: restart.py [--scale FRACTION] [--postgres] [--keep] [--backlog JOBS]
 
-A worker runs four times 47,000 empty jobs, 1,000 at a time. After each 47,000, the node is killed and started again; the
-figure is the slowest start. After the last, it is also restarted with SIGTERM. Times are CPU times of the node.
+A worker runs four times 47,000 empty jobs, 1,000 at a time. After each 47,000, the node is restarted with SIGKILL, and
+then with SIGTERM. Each figure is the slowest of those starts, in CPU time of the node.
 """
 
 import argparse
@@ -71,16 +71,18 @@ def start_s(node: NodeProcess) -> float:
 def figures(node: NodeProcess, given: argparse.Namespace) -> Iterator[tuple[str, float, str]]:
     yield "first start", start_s(node), "s"
     add_backlog(node, round(given.backlog * given.scale))
-    batches, jobs_s, starts_s = max(1, round(BATCHES * given.scale)), 0.0, []
+    batches = max(1, round(BATCHES * given.scale))
+    jobs_s = killed_s = stopped_s = 0.0
     for _ in range(KILLS):
         jobs_s -= cpu_s(node.pid)
         asyncio.run(run_jobs(node, batches, keeps=given.keep))
         jobs_s += cpu_s(node.pid)
         node.kill()
-        starts_s.append(start_s(node))
-    yield "start after a kill", max(starts_s), "s"
-    node.stop()
-    yield "start after SIGTERM", start_s(node), "s"
+        killed_s = max(killed_s, start_s(node))
+        node.stop()
+        stopped_s = max(stopped_s, start_s(node))
+    yield "start after a kill", killed_s, "s"
+    yield "start after SIGTERM", stopped_s, "s"
     yield "a job", 1e6 * jobs_s / (KILLS * batches * BATCH), "µs"
 
 

@@ -418,7 +418,7 @@ class EventListener(Protocol):
         ...
 
     async def flush_history(self) -> None:
-        """Called before a snapshot takes effect, after which a restart cannot replay its entries. Takes a few seconds at most."""
+        """Called before a Raft snapshot takes effect, whose entries no restart replays. Must return within seconds."""
         ...
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:

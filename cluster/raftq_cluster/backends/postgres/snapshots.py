@@ -11,7 +11,6 @@ from contextlib import closing
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from raftq_cluster.backends.api import EventListener
 from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.driver import Connection
@@ -156,9 +155,7 @@ class SnapshotWriter:
         self._log_bytes += entry_bytes
         self._peak_stored_bytes = max(self._peak_stored_bytes, stored_bytes)
 
-    def start(
-        self, machine: Machine, position: Position, events: EventListener | None = None
-    ) -> None:
+    def start(self, machine: Machine, position: Position) -> None:
         """Start writing a snapshot of the current state, which must be due."""
         self._is_requested, self._retry_at_s = False, inf
         if self._has_drained(machine):  # an earlier snapshot of another node is no substitute
@@ -167,7 +164,7 @@ class SnapshotWriter:
         with gc_paused():
             snapshot = machine.snapshot(RECORDS)
             freeze_large_state(len(machine.tasks))
-        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position, events))
+        self._task = asyncio.create_task(self._write(snapshot, machine.rules, position))
 
     def request(self) -> None:
         """Make a snapshot due."""
@@ -210,14 +207,10 @@ class SnapshotWriter:
             await asyncio.wait([self._task])
             self._task = None
 
-    async def _write(
-        self, snapshot: Snapshot, log_format: int, position: Position, events: EventListener | None
-    ) -> None:
+    async def _write(self, snapshot: Snapshot, log_format: int, position: Position) -> None:
+        began_s = time.monotonic()
         connection = None
         try:
-            if events is not None:
-                await events.flush_history()
-            began_s = time.monotonic()
             connection = await self._primary.connect()
             # Use one transaction, so that a crash leaves nothing behind and other nodes see the old snapshot until the
             # new one is complete.

@@ -195,6 +195,8 @@ async def test_cheap_snapshot_waits_in_proportion_to_the_current_state(cheap_log
     assert 420 <= await operations_until_snapshot(cheap_log) < 600
     cheap_log.do(drop("large", 0))
     assert await operations_until_snapshot(cheap_log) <= while_empty
+    cheap_log.do(*[put(f"t{number}", value=b"") for number in range(100)])
+    assert 320 <= await operations_until_snapshot(cheap_log) < 400
 
 
 async def test_cheap_snapshot_keeps_the_log_for_a_member_that_is_away(cheap_log):

@@ -40,10 +40,11 @@ MAX_ENTRIES_LAGGING: Final = 500_000
 # With a fifth as many, snapshots took a third of the CPU time for a backlog of jobs (``scripts/bench job-writes``).
 MIN_OPERATIONS_BETWEEN: Final = 250_000
 SNAPSHOT_BYTES_PER_OPERATION: Final = 200
-# A small state need not wait that long. Its snapshot is cheap after this many operations, and one more for every so
-# many bytes of the state: it then takes a few percent of their CPU time (``scripts/bench restart``).
-MIN_CHEAP_OPERATIONS: Final = 20_000
-CHEAP_BYTES_PER_OPERATION: Final = 25
+# A small state need not wait that long. Its snapshot is cheap after this many operations, plus some for each task, each
+# idempotency key and their bytes in memory. It then takes a few percent of their CPU time (``scripts/bench restart``).
+MIN_CHEAP_OPERATIONS: Final = 10_000
+CHEAP_OPERATIONS_PER_RECORD: Final = 4
+CHEAP_BYTES_PER_OPERATION: Final = 400
 # A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
 # of it, but not beyond the size of those values.
 MAX_LOG_RATIO: Final = 8
@@ -63,7 +64,6 @@ RETRY_S: Final = 30.0
 # key in a snapshot relative to its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
-OVERHEAD_SHARE: Final = 0.2  # the same for queues, groups, plans and links
 # Finishing a task adds the idempotency keys of a claim and a modify to the last and the next snapshot, long before its
 # value file can be deleted. So each task reserves this much disk space, up to the limit of all keys.
 DRAIN_BYTES: Final = 400
@@ -292,8 +292,10 @@ class Compactor:
         spare = self._applier.operations - self._last_operations - MIN_CHEAP_OPERATIONS
         if spare < 0 or self.is_replaying:
             return False
-        overhead_bytes = self._applier.machine.overhead_bytes() * OVERHEAD_SHARE
-        return spare * CHEAP_BYTES_PER_OPERATION >= self._raw_estimate_bytes() + overhead_bytes
+        tasks, _, keys, key_bytes = self._applier.machine.usage()
+        size_bytes = self._value_bytes() + key_bytes + self._applier.machine.overhead_bytes()
+        for_records = CHEAP_OPERATIONS_PER_RECORD * (tasks + keys)
+        return spare >= for_records + size_bytes // CHEAP_BYTES_PER_OPERATION
 
     def _has_state_shrunk(self) -> bool:
         """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
