@@ -36,6 +36,9 @@ CLASSIFICATIONS: Final = 6  # of each document
 DOCUMENT_BYTES: Final = 2_000_000
 PAGE_BYTES: Final = 50_000
 POISON: Final = "poison"  # a document that begins with it fails each call of ``embed``
+POLLS: Final = 18  # that wait for each other; more than ``RATE`` lets poll each second
+DEAD: Final = "dead-"  # a group that begins with it times out
+_TIMEOUTS: Final = 2  # of each job of such a group
 _UPDATES_PER_RESTART: Final = 3
 _TICK_EXPIRES_S: Final = 3_600
 _FAILURE_RATE: Final = 0.05
@@ -101,6 +104,23 @@ async def sync(item: str, payload: str) -> None:
 
 async def notify(item: str, payload: str) -> None:
     await _run_limited(item, payload, 0)
+
+
+def poll(item: str, payload: str) -> None:
+    """Snooze until all jobs of this burst have started. That never ends if the first ones use up the rate."""
+    burst, number = divmod(int(item.partition("/")[2]), POLLS)
+    started = Path(os.environ[EVENTS_VARIABLE]).with_name("polls") / str(burst)
+    (started / str(number)).mkdir(parents=True, exist_ok=True)
+    if len([*started.iterdir()]) < POLLS:
+        raise raftq.Snooze("500ms")
+    _store_receipt(item=item, payload=payload)
+
+
+async def deliver(item: str, payload: str) -> None:
+    job = raftq.current_job()
+    if job.group.startswith(DEAD) and job.attempt < _TIMEOUTS:
+        await asyncio.Event().wait()
+    _store_receipt(item=item, payload=payload)
 
 
 async def tick() -> None:
@@ -231,6 +251,8 @@ class Shop:
         self.answer = app.job(**common)(answer)
         self.sync = app.job(max_running=MAX_RUNNING, **common)(sync)
         self.notify = app.job(rate=f"{RATE}/s", **common)(notify)
+        self.poll = app.job(rate=f"{RATE}/s", **common)(poll)
+        self.deliver = app.job(max_running=MAX_RUNNING, timeout="2s", **common)(deliver)
         app.job(schedule=f"{TICK_S}s", expires=_TICK_EXPIRES_S, history=HISTORY_S)(tick)
         self.report = app.job(history=HISTORY_S)(report)
         pack_job, ship_job = app.job(history=HISTORY_S)(pack), app.job(history=HISTORY_S)(ship)

@@ -66,6 +66,7 @@ GUARANTEES: Final = (
     Guarantee("A concurrency limit holds", "runs at the limit", ("limit exceeded",)),
     Guarantee("A rate limit holds", "rate-limited runs", ("rate exceeded",)),
     Guarantee("A tenant's rate limit holds for its children", "runs of tenants", ("tenant's rate exceeded",)),
+    Guarantee("Every job gets its turn, while others poll or time out", "competing jobs", ("starved",)),
     Guarantee("A batch fails only the job with the bad item", "batches of several jobs", ("wrong batch",)),
     Guarantee("Large arguments and results arrive intact", "large documents", ("wrong document",)),
     Guarantee("A schedule fires once per tick", "ticks", ("tick repeated", "tick missed")),

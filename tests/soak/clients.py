@@ -14,10 +14,12 @@ import raftq
 from tests.soak.application import (
     ADD_TO_CART,
     CLASSIFICATIONS,
+    DEAD,
     DOCUMENT_BYTES,
     HISTORY_S,
     LEASE_S,
     POISON,
+    POLLS,
     QUOTE_STEPS,
     RECEIPTS,
     REPORT_S,
@@ -52,6 +54,7 @@ _WORKFLOW_S: Final = 300  # from the signal to the end
 _GROWING: Final = 0.65  # the share of a cycle in which nobody consumes the backlog
 _CART_UPDATES: Final = 8
 _TENANTS: Final = ("acme", "globex")
+_DEAD_GROUPS: Final = [f"{DEAD}{number}" for number in range(100)]
 _SEARCH_EVERY_S: Final = 15
 
 
@@ -100,6 +103,9 @@ class Clients:
             produce("reminder", 8, self._cancel),
             produce("sync", 40, partial(self._enqueue, "sync"), burst=18),
             produce("notify", 55, partial(self._enqueue, "notify"), burst=30),
+            produce("poll", 50, partial(self._compete, "poll", [""]), burst=POLLS),
+            produce("timeout", 45, partial(self._compete, "deliver", _DEAD_GROUPS), burst=18),
+            produce("webhook", 3, partial(self._compete, "deliver", ["healthy"])),
             produce("answer", 3, self._answer),
             produce("order", 5, self._order),
             produce("quote", 10, self._quote),
@@ -135,6 +141,15 @@ class Clients:
     async def _enqueue(self, function: str, item: str) -> None:
         await self._submit(function, item)
         self._traffic.record(Acknowledged(item))
+
+    async def _compete(self, function: str, groups: list[str], item: str) -> None:
+        job = await self._submit(function, item, group=self._chance(item).choice(groups))
+        self._traffic.record(Acknowledged(item))
+        try:
+            await self._result(job)
+        except NoProgressError as error:
+            self._traffic.report(f"starved: {item}: {error}")
+        self._traffic.record(Counted("competing jobs"))
 
     async def _charge(self, item: str) -> None:
         chance = self._chance(item)

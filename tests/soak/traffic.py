@@ -46,7 +46,7 @@ class Traffic:
 
     def report(self, text: str) -> None:
         """Record a finding. A lack of progress proves nothing on a machine that starves the nodes."""
-        if text.startswith("no progress") and (load := os.getloadavg()[0]) > _OVERLOAD:
+        if text.startswith(("no progress", "starved")) and (load := os.getloadavg()[0]) > _OVERLOAD:
             text = f"{HARNESS_ERROR}the machine is overloaded (load {load:.0f}): {text}"
         self._note(text[:400])
         self.record(Finding(text))
