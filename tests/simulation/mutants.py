@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from raftq_cluster.backends import waiting_claims
+from raftq_cluster.backends import claim_index
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.consensus import (
     configuration,
@@ -387,7 +387,7 @@ def tell_a_new_leader_of_no_waiting_claims(patch: Any) -> None:
 
 
 def serve_the_last_waiting_claim_first(patch: Any) -> None:
-    patch(waiting_claims, "iter", reversed)
+    patch(claim_index, "iter", reversed)
 
 
 def wake_all_waiting_claims(patch: Any) -> None:
