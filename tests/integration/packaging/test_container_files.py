@@ -139,7 +139,7 @@ def chart_file(name: str) -> dict:
 
 def test_values_schema_accepts_unknown_keys_only_in_open_maps():
     validator = jsonschema.Draft7Validator(chart_file("values.schema.json"))
-    values = chart_file("values.yaml") | {"global": {}}
+    values = chart_file("values.yaml") | {"global": {}, "enabled": True}  # as in a subchart
     validator.validate(values)
 
     def open_maps(section, path):
