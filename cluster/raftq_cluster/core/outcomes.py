@@ -396,6 +396,7 @@ class QueueStats(NamedTuple):
     claimable_since: int | None = None
     demand: int = 0
     timeout_ms: int = 0  # that of the function's jobs; 0 if it has declared none
+    resumed_at: int = 0  # when it or one of its groups was last resumed; only from ``StuckQueues``
 
 
 class Pause(NamedTuple):

@@ -38,7 +38,7 @@ async def takes_long(shop: "Shop") -> None:
 
 
 async def reports_progress(shop: "Shop") -> None:
-    while True:
+    for _ in range(400 // TICK_S):  # so it ends in the same second as a check
         await shop.clock.sleep(TICK_S)
         current_job().progress = shop.clock.time_ms()
 
@@ -83,15 +83,19 @@ async def signal(shop: "Shop") -> None:
 
 
 async def pause(shop: "Shop") -> None:
-    await shop.client.configure(QUEUE, paused=True)
+    await shop.client.configure(f"{QUEUE}*", paused=True)
 
 
 async def resume(shop: "Shop") -> None:
-    await shop.client.configure(QUEUE, paused=False)
+    await shop.client.configure(f"{QUEUE}*", paused=False)
 
 
 async def pause_a(shop: "Shop") -> None:
     await shop.client.pause_group(QUEUE, "a")
+
+
+async def resume_a(shop: "Shop") -> None:
+    await shop.client.resume_group(QUEUE, "a")
 
 
 async def stop_worker(shop: "Shop") -> None:
@@ -110,6 +114,10 @@ async def add_unserved_schedule(shop: "Shop") -> None:
 
 async def add_low_priority(shop: "Shop") -> None:
     await shop.work.options(group="z", priority=-1).aenqueue()
+
+
+async def add_urgent(shop: "Shop") -> None:
+    await shop.work.options(priority=1).aenqueue()
 
 
 @dataclass
@@ -137,6 +145,7 @@ ROWS = {
     "a step polls": Row(STILL, snoozes(), ONE, flow=steps),
     "a step hangs while signals arrive": Row(STILL, hangs, ONE, flow=steps, at_s=SIGNALS),
     "the first job of each strict group polls": Row(STILL, snoozes(), STRICT, "aabb"),
+    "a group still polls after a pause": Row(STILL, snoozes(), STRICT, at_s={20: pause_a, 40: resume_a}),
     "every run snoozes its group": Row(STILL, snoozes("group"), jobs="aabb"),
     "every run snoozes its queue": Row(STILL, snoozes("queue"), {"timeout": "1h"}, "abc"),
     "jobs that poll use up a rate": Row(STILL, snoozes(), {"rate": "3/m"}, at_s={20: add_low_priority}),
@@ -151,8 +160,10 @@ ROWS = {
     "a paused queue": Row(QUIET, snoozes(), STRICT, at_s={20: pause}),
     "a queue that was just resumed": Row(QUIET, snoozes(), STRICT, at_s={60: pause, 360: resume}),
     "a paused group": Row(QUIET, snoozes(), STRICT, at_s={20: pause_a}),
+    "a group that was just resumed": Row(QUIET, snoozes(), STRICT, at_s={60: pause_a, 360: resume_a}),
     "jobs of a paused group expire": Row(QUIET, ends, {"expires": "1m"}, arrivals="a", at_s={0: pause_a}),
     "a schedule of a paused queue": Row(QUIET, ends, NO_OVERLAP, "", at_s={0: pause}),
+    "a run waits after a pause": Row(QUIET, takes_long, NO_OVERLAP | ONE, "", at_s={0: pause, 40: add_urgent, 380: resume}),
     "a job reports progress": Row(QUIET, reports_progress, ONE),
     "a child reports progress": Row(QUIET, reports_progress, ONE, flow=child),
     "a scheduled run reports progress": Row(QUIET, reports_progress, NO_OVERLAP, ""),

@@ -46,8 +46,11 @@ async def outcome_problems(
     check = _Check(service, now_ms, only)
     stalls = await check.hung_runs()
     explained = {*explained, *(it.queue for it in stalls)}
-    standstills = await check.standstills(explained)
-    skips = await check.skipping_schedules({*explained, *(it.queue for it in standstills)})
+    backlogs = await read(service, StuckQueues(now_ms + 1, MAX_READ))
+    standstills = await check.standstills(backlogs, explained)
+    resumed = [queue.name for queue in backlogs if queue.resumed_at > now_ms - PROGRESS_MS]
+    explained = {*explained, *resumed, *(it.queue for it in standstills)}
+    skips = await check.skipping_schedules(explained)
     kinds = (stalls, standstills, skips, await check.expiring_queues())
     return [problem for problems in kinds for problem in problems[:MAX_PROBLEMS_PER_KIND]]
 
@@ -66,11 +69,13 @@ class _Check:
     def _is_wanted(self, queue: str) -> bool:
         return role_of(queue) == "work" and (not self._only or queue in self._only)
 
-    async def standstills(self, explained: Collection[str]) -> list[Problem]:
-        """Report the queues that make no progress."""
+    async def standstills(
+        self, backlogs: Sequence[QueueStats], explained: Collection[str]
+    ) -> list[Problem]:
+        """Report those of the queues with ready tasks that make no progress."""
         queues = [
             queue
-            for queue in await read(self._service, StuckQueues(self._now_ms + 1, MAX_READ))
+            for queue in backlogs
             if self._is_wanted(queue.name)
             and queue.name not in explained
             and self._idle_since(queue) <= self._now_ms - PROGRESS_MS
@@ -82,7 +87,7 @@ class _Check:
     def _idle_since(self, queue: QueueStats) -> int:
         """Return since when some task of a queue should have ended, if any was due."""
         outcomes = self._statistics.outcomes(queue.name)
-        since = max(self._watched_since, outcomes.ended_at)
+        since = max(self._watched_since, outcomes.ended_at, queue.resumed_at)
         # If these tasks do not get a worker, that is a ``queue_backlog``.
         is_about_to_run = queue.woken or (queue.claimable and not outcomes.tried_at)
         if queue.paused or queue.batch_due_at or is_about_to_run:

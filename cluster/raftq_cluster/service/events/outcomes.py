@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from raftq_cluster.core.events import CLAIMED, DONE, FAILED, RESUMED
+from raftq_cluster.core.events import CLAIMED
 from raftq_cluster.service.events.tally import QueueTally
 
 MINUTE_MS: Final = 60_000
@@ -21,8 +21,7 @@ class _Minute:
 class Outcomes:
     """The recent outcomes of a queue.
 
-    ``ended_at`` is when a task last ended without expiring, or the queue was resumed. ``tried_at`` is the first claim
-    after that, or 0.
+    ``ended_at`` is when a task last ended without expiring. ``tried_at`` is the first claim after that, or 0.
     """
 
     __slots__ = ("_minutes", "ended_at", "tried_at")
@@ -34,8 +33,7 @@ class Outcomes:
 
     def add(self, at: int, tally: QueueTally) -> None:
         """Add the events of the second ``at``."""
-        ended = tally.counts[DONE] + tally.counts[FAILED] + tally.interrupted
-        if ended or tally.counts[RESUMED]:
+        if ended := tally.ended:
             self.ended_at, self.tried_at = at, 0
         elif tally.counts[CLAIMED]:
             self.tried_at = self.tried_at or at

@@ -69,8 +69,10 @@ class StatisticsView:
         return self._feed.restarted_at
 
     def outcomes(self, queue: str) -> Outcomes:
-        """Return the recent outcomes of a queue. The caller must check read permission on it."""
+        """Return when a queue's tasks last ended and were tried. The caller must check read permission on it."""
         rates = self._rates_at(self._now_ms())
+        if (this_second := rates.tally.queues.get(queue)) and this_second.ended:
+            return Outcomes(self._now_ms())
         history = rates.histories.get(queue)
         return history.outcomes if history else Outcomes(rates.forgotten_at)
 

@@ -51,6 +51,11 @@ class QueueTally:
         # the workers' code ran when. Claims alone would not show that a version still ran when a long task failed.
         self.workers: dict[str, None] = {}
 
+    @property
+    def ended(self) -> int:
+        """How many tasks have ended without expiring."""
+        return self.counts[ev.DONE] + self.counts[ev.FAILED] + self.interrupted
+
 
 class Tally:
     """Counts events until ``take`` is called.

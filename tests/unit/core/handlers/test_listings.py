@@ -173,6 +173,16 @@ def test_stuck_query_finds_paused_and_unclaimed_queues() -> None:
     assert [row.name for row in table.ask(query._replace(limit=1))] == ["/old"]
 
 
+def test_stuck_query_tells_when_the_pause_of_a_group_ran_out() -> None:
+    table = TaskTable()
+    table.insert("/a", group="g")
+    table.do(op.PauseGroup(op.PAUSE_GROUP, (), "/a", "g", True, 1_000))
+    table.pass_ms(1_000)
+    table.do(op.Tick())
+    (row,) = table.ask(queries.StuckQueues(table.now_ms, 9))
+    assert row.resumed_at == table.now_ms
+
+
 def test_stuck_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "MAX_SCANNED", 2)
     table = filled()
