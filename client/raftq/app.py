@@ -390,7 +390,8 @@ class App(MigrationHints):
 
         ``enqueue``, ``then`` and ``with_start`` call the function at once with the new :class:`Job`, and ``schedule``
         calls it with None. They raise its errors. It returns strings by name; a value of None omits that header, even an
-        inherited one. It can also return None to add nothing. Later functions override earlier ones.
+        inherited one if the app has a middleware. It can also return None to add nothing. Later functions override
+        earlier ones.
 
         Children and follow-ups inherit headers, and a workflow's body never calls it.
 

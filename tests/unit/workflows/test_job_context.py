@@ -91,6 +91,20 @@ def test_follow_up_omits_inherited_header_for_which_hook_returns_none(app, jobs)
     assert seen == [{}, {}]
 
 
+def test_follow_up_keeps_inherited_header_if_no_middleware_restores_the_context(app, jobs):
+    seen, requests = [], iter("12")
+    app.headers(lambda _job: {"tenant": tenant.get(), "request": next(requests)})
+    second = app.job(name="second")(lambda: seen.append(raftq.current_job().headers))
+
+    @app.job
+    def first() -> None:
+        raftq.current_job().then(second)
+
+    as_tenant("acme", first.enqueue)
+    jobs.advance()
+    assert seen == [{"tenant": "acme", "request": "2"}]
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_headers_reach_steps_and_children_without_hook_in_replay(app, jobs, hooked, is_async):
     child = app.job(whose)
