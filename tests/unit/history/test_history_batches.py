@@ -8,6 +8,7 @@ from tests.unit.history.test_history_replicas import Log, Replica
 from tests.workflows.simulation import VirtualLoop
 
 from raftq_cluster.history import keeper, store
+from raftq_cluster.service.service import Service
 
 TICK_S = keeper.WRITE_INTERVAL_S / 4
 
@@ -38,7 +39,7 @@ def test_history_postpones_a_write_only_while_it_is_busy(busy_for: int, expected
 
 
 @pytest.mark.parametrize("is_stuck", [False, True])
-def test_flush_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> None:
+def test_flush_history_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> None:
     async def run() -> None:
         node = Replica(log := Log())
         await node.history.write()
@@ -46,7 +47,8 @@ def test_flush_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> None:
         await log.end("a")
         if is_stuck:
             await node.history._writing.acquire()
-        flushing = asyncio.create_task(node.history.flush())
+        listener = Service(log, history=node.history).shared.feed  # which a snapshot calls
+        flushing = asyncio.create_task(listener.flush_history())
         await loop.advance(TICK_S)
         assert flushing.done() == bool(await node.database.read(store.last_expiry())) != is_stuck
         await loop.advance(keeper.FLUSH_S)

@@ -520,6 +520,19 @@ async def test_handoff_keys_are_deleted_and_charged_to_no_token(handing):
     assert (len(keys), keys.bytes_by_token) == (1, {})
 
 
+async def test_handoff_key_is_kept_for_a_failed_claim_that_reaches_the_log_late(handing):
+    waiter = end_wait_during_handoff(handing)
+    late = handing.backend.claims()[-1]
+    handing.backend.tell()
+    handing.backend.fail(UNAVAILABLE)
+    handing.backend.hold_claims = False
+    for number in range(SPENT_KEYS_BATCH):
+        handing.wait("/b")
+        handing.insert(str(number), queue="/b")
+    handing.submit(late)
+    assert waiter.ids == await handing.held_by("w1") == ["x"]
+
+
 async def test_handoff_releases_task_of_withdrawn_claim(handing):
     waiter = handing.wait("/a", claimant="gone", key="k")
     handing.backend.hold_outcomes = True
