@@ -16,13 +16,13 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.rules import FEATURES, FIRST, NEWEST
 from tests.support.state_machine.golden import VECTORS, fingerprint
-from tests.swarm import contention, steps
+from tests.swarm import contention, steps, turns
 from tests.swarm.episode import Episode, seed_of
 from tests.swarm.generator import Generator
 
 EPISODES: Final = 200
 LARGE_EPISODES: Final = 5  # further ones with large values
-CONTENDED_EPISODES: Final = 60  # further ones from ``contention``
+CONTENDED_EPISODES: Final = 60  # the last ones, from ``contention``, after those from ``turns``
 OUTAGE: Final = b""  # in place of an entry
 FIRST_NAMES: Final = VECTORS / "format_1.txt"  # the ``declared_names`` of the first format
 
@@ -112,6 +112,7 @@ def _freeze(log: list[bytes]) -> GoldenEpisode:
 
 if __name__ == "__main__" and not path_of(NEWEST).exists():
     recorded = [_record(seed) for seed in range(-LARGE_EPISODES, EPISODES)]
+    recorded += map(_freeze, turns.draw_logs())
     recorded += [_freeze(contention.draw_log(seed)) for seed in range(CONTENDED_EPISODES)]
     packed = msgpack.packb(recorded)
     path_of(NEWEST).write_bytes(zlib.compress(packed, 9))

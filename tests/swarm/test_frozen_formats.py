@@ -13,6 +13,7 @@ from raftq_cluster.core.restore import restore
 from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.shares import MAX_DEBTS
 from tests.support.state_machine.golden import fingerprint
 from tests.swarm import frozen
 
@@ -31,6 +32,11 @@ def test_golden_snapshots_restore_the_same_states(log_format: int) -> None:
     for seed, episode in enumerate(frozen.read(log_format)):
         machine = restore(map(decode_chunk, episode.snapshot), log_format)
         assert fingerprint(machine) == episode.fingerprint, seed
+
+
+def test_max_debts_is_frozen() -> None:
+    """A golden log that reaches this limit would be too large."""
+    assert MAX_DEBTS == 10_000
 
 
 def test_features_name_all_that_first_format_lacks() -> None:
