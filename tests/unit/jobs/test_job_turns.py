@@ -3,7 +3,7 @@
 import pytest
 from tests.support.client.workers import crash, serving
 
-from raftq import App, AsyncFlow, RetryError, Snooze, current_job
+from raftq import App, AsyncFlow, Job, Reject, RetryError, Snooze, current_job
 from raftq.testing import InMemoryApp
 
 pytestmark = pytest.mark.slow
@@ -167,6 +167,27 @@ async def test_strict_job_that_waits_for_new_code_holds_back_its_group(app, queu
     async with serving(app.worker(client=client)):
         await clock.advance(10_000)
     assert ran == {"a": [0, 1, 2], "b": [0, 1, 2]}
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["in order", "in reverse"])
+@pytest.mark.parametrize("end", ["finished", "failed", "failed long ago"])
+def test_requeued_strict_job_runs_before_the_one_that_takes_its_result(app, jobs, ran, end, step):
+    @app.job(order="strict", keep="1h")
+    async def event(name: str, earlier: Job[None] | None = None) -> None:
+        ran.append(name)
+        if earlier and ran == ["pay", "ship"] and end.startswith("failed"):
+            raise Reject("no address")
+
+    pay = event.enqueue("pay")
+    ship = event.enqueue("ship", pay)
+    jobs.advance("2h" if end == "failed long ago" else "1s")
+    ran[:] = ["requeue"]
+    event.enqueue("refund")
+    for job in [pay, ship][::step]:
+        jobs.queue.clock.jump(1_000)
+        job.requeue()
+    jobs.advance()
+    assert ran == ["requeue", "pay", "ship", "refund"]
 
 
 @pytest.mark.parametrize(("order", "expected"), [("strict", [0, 0, 1]), ("fifo", [0, 1, 0])])

@@ -129,7 +129,7 @@ def postpone_collection(state: State, task: Task) -> bool:
         return False
     free_key(state, task)
     state.uncount_contents(task)
-    task.at, task.work = until_ms, work_of(task.row()._replace(claimant=""))
+    task.at, task.work = until_ms, work_of(task.row()._replace(claimant=""), task.work.place)
     state.count_contents(task)
     state.add_waiting(task)
     return True
