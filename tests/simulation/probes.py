@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 from zlib import crc32
 
-from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.snapshots import compaction, outgoing, receiver, sender
 from raftq_cluster.backends.raft.storage import memory_log, value_files
@@ -296,8 +295,7 @@ class Probes:
 
 @contextmanager
 def probing() -> Iterator[None]:
-    """Have a probe in each node that starts in this simulation. Saves looking at the library again."""
-    library = pysyncobj_overrides.installed_library()
+    """Have a probe in each node that starts in this simulation."""
     serve = RaftNode._start
 
     async def watched(running: RaftNode) -> None:
@@ -308,7 +306,6 @@ def probing() -> Iterator[None]:
     with ExitStack() as stack:
         patch = mock.patch.object
         stack.enter_context(patch(RaftNode, "_start", watched))
-        stack.enter_context(patch(pysyncobj_overrides, "installed_library", return_value=library))
         stack.enter_context(patch(digest, "canonical_bytes", Packing().pack))
         for module, name, size in BATCHES:
             stack.enter_context(patch(module, name, size))

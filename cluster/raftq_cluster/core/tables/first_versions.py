@@ -8,6 +8,7 @@ new id can also start above 0.
 """
 
 from collections.abc import Iterable
+from itertools import compress
 from typing import Final
 from zlib import crc32
 
@@ -35,7 +36,7 @@ class FirstVersions:
 
     def items(self) -> tuple[tuple[int, int], ...]:
         """Return ``(slot, version)`` for all versions above 0."""
-        return tuple([item for item in enumerate(self._versions) if item[1]])
+        return tuple(compress(enumerate(self._versions), self._versions))
 
     def restore(self, items: Iterable[tuple[int, int]]) -> None:
         """Merge in the result of :meth:`items`, keeping the higher version for each slot."""

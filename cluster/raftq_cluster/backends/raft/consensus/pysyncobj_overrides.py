@@ -8,6 +8,7 @@ The library's requests, such as sending a vote, go to the ``CoreCallbacks``, whi
 
 import hashlib
 from collections.abc import Callable
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -280,6 +281,7 @@ def _conf(timing: Timing) -> SyncObjConf:
     )
 
 
+@cache
 def installed_library() -> LibraryFingerprint:
     """Return the fingerprint of the installed PySyncObj."""
     used = (syncobj, journal, transport, node, config, poller)
