@@ -9,6 +9,8 @@ from tests.support.client.workers import WAIT_TIMEOUT_S
 
 from raftq import App, AsyncClient
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.testing import clock as clock_module
+from raftq_cluster.backends.raft.transport import inbound, outbound
 
 
 @pytest.fixture
@@ -20,9 +22,9 @@ def clock() -> ManualClock:
 def _busy_machine() -> Iterator[None]:
     """Give up on no function in a thread, and on no handshake of peers, only because the machine is busy."""
     with (
-        patch("raftq.testing.clock.THREADS_S", WAIT_TIMEOUT_S),
-        patch("raftq_cluster.backends.raft.transport.inbound.HANDSHAKE_S", WAIT_TIMEOUT_S),
-        patch("raftq_cluster.backends.raft.transport.outbound.CONNECT_S", WAIT_TIMEOUT_S),
+        patch.object(clock_module, "THREADS_S", WAIT_TIMEOUT_S),
+        patch.object(inbound, "HANDSHAKE_S", WAIT_TIMEOUT_S),
+        patch.object(outbound, "CONNECT_S", WAIT_TIMEOUT_S),
     ):
         yield
 

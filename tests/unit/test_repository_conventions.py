@@ -16,13 +16,14 @@ NOT_OURS: Final = frozenset({"__pycache__", "node_modules", "build", "dist"})
 TEXT_SUFFIXES: Final = frozenset(
     {"", ".md", ".py", ".toml", ".txt", ".yml", ".yaml", ".json", ".sh", ".sql", ".js", ".html"}
 )
-MACHINE_PATHS: Final = re.compile(r"(?<![\w.$}{~-])/(?:work|root|home|Users|farm)/\w")
-SCRIPT: Final = re.compile(r"\bscripts/(?:(e2e|generate) ([a-z][\w-]+)|[\w./-]*\w)")
+# These look behind only after their first characters, because a pattern that starts with a literal is far faster.
+MACHINE_PATHS: Final = re.compile(r"/(?<![\w.$}{~-]/)(?:work|root|home|Users|farm)/\w")
+SCRIPT: Final = re.compile(r"scripts/(?<!\wscripts/)(?:(e2e|generate) ([a-z][\w-]+)|[\w./-]*\w)")
 LINK: Final = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
 HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 UNFINISHED: Final = re.compile(
-    r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X|NotImplemented" r"Error)\b|mark\.sk" r"ip\b"
+    r"(?:TO" r"DO|FIX" r"ME|X(?<!\wX)XX|NotImplemented" r"Error|mark\.sk" r"ip)\b"
 )
 
 WORD: Final = re.compile(r"\w+")
@@ -49,6 +50,7 @@ def files() -> Iterator[Path]:
                 yield (Path(folder) / name).relative_to(ROOT)
 
 
+@cache
 def modules() -> list[Path]:
     return sorted(
         path for path in files() if path.suffix == ".py" and path.parts[0] in SOURCE_ROOTS
@@ -83,8 +85,8 @@ def facts(path: Path) -> Facts:
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
     """Return all statements in a node, at any depth, without the expressions that they are made of."""
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.stmt | ast.excepthandler | ast.match_case):
+    for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, block, ()):
             yield child
             yield from statements(child)
 

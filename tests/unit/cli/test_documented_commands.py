@@ -128,7 +128,10 @@ def is_command(words: str) -> bool:
 
 def test_mentioned_commands_exist() -> None:
     paths = [path for pattern in MENTIONING for path in ROOT.glob(pattern) if path.is_file()]
-    mentions = {it: path.name for path in paths for it in MENTION.findall(path.read_text("utf-8"))}
+    lines = ((line, path.name) for path in paths for line in path.read_text("utf-8").split("\n"))
+    mentions = {
+        it: name for line, name in lines if "raftq " in line for it in MENTION.findall(line)
+    }
     assert {"task put", "requeue"} <= mentions.keys()
     unknown = {it: name for it, name in mentions.items() if not is_command(it)}
     assert {it: name for it, name in unknown.items() if it.split()[0] not in PROSE} == {}

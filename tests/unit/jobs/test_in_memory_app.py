@@ -59,7 +59,7 @@ def test_advance_runs_retries_and_schedules(raftq_jobs):
 
 
 def test_result_times_out_while_clock_is_stopped(monkeypatch):
-    monkeypatch.setattr(jobs, "IDLE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(InMemoryApp, "_idle_wait_s", 0.01)
     with InMemoryApp(app), pytest.raises(TimeoutError, match="has not finished yet"):
         fail.enqueue(7).result()
 

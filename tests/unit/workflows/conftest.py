@@ -19,7 +19,7 @@ def jobs(app):
     """A cluster that has been in use. There, a task whose id a client has chosen does not begin at version 0."""
     with InMemoryApp(app) as in_memory:
         machine = in_memory.queue._node._backend._machine
-        machine.first_versions.restore([(slot, 7) for slot in range(SLOTS)])
+        machine.first_versions._versions[:] = [7] * SLOTS
         yield in_memory
 
 
