@@ -161,14 +161,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.allowed_starts(now_ms)",
         "1",
         "too many tasks are held",
-        653,
+        854,
     ),
     "max_running is off by one": (
         Queue.free_slots,
         "- self.running()",
         "- self.running() + 1",
         "a claim ignores a limit",
-        45,
+        64,
     ),
     "a claim uses no rate token": (
         Queue.consume_token,
@@ -210,7 +210,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "group_rates.consume(state, queue, members[0].shared.group)",
         "pass",
         "a claim exceeds a rate",
-        64,
+        83,
     ),
     "a move omits the keys of deletes": (
         prefix_copy._is_needed,
@@ -231,7 +231,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "save_before_change(state.copies, task)",
         "pass",
         "a snapshot names a later file",
-        55,
+        181,
     ),
     "a deleted task leaves its logs behind": (
         lifecycle._remove_task,
@@ -322,7 +322,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         " or task.is_dead_lettered()",
         "",
         "a workflow that cannot read accepts a signal",
-        159,
+        203,
     ),
     "a signal that starts its workflow needs no permission": (
         inbox.recipients,
@@ -364,14 +364,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "parent_stamp=0, ",
         "",
         "a child could report a second end",
-        12,
+        13,
     ),
     "the fast path of a delete ignores journals": (
         transaction.modify,
         " and id_ not in state.logs",
         "",
         "a workflow ends without its undos",
-        148,
+        163,
     ),
     "a cancellation leaves a dead-lettered workflow where it is": (
         live_workflows._home_of,
@@ -420,7 +420,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.allowed_starts(now_ms) > 0",
         "True",
         "a claim ignores a limit",
-        82,
+        121,
     ),
     "a restore counts no started workflow": (
         lifecycle.enter_queue,
@@ -511,7 +511,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "return ",
         "return False and ",
         "without quota, keys are stored",
-        12,
+        46,
     ),
     "logs are charged to the queue that a request names": (
         growth._Tally.add_logs,
@@ -532,7 +532,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "is_taken=True",
         "is_taken=False",
         "a claim differs from the model",
-        44,
+        273,
     ),
     "a limit for each group ignores queues without groups": (
         Queue.apply_settings,
@@ -546,14 +546,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.batch_size > 1",
         "True",
         "a claim differs from the model",
-        121,
+        127,
     ),
     "a new group ignores its plan": (
         GroupedReady.group_for,
         "self._own_limit(name)",
         "0",
         "recount differs",
-        82,
+        291,
     ),
     "a new queue forgets its pauses": (
         State.prepare_group,
