@@ -497,7 +497,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "and is_delayed",
         "and False",
         "without permission, a task changes",
-        2698,
+        3922,
     ),
     "a write to a doc set needs no permission for its lease": (
         authorization.doc_lease_refusal,
