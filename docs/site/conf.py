@@ -14,7 +14,7 @@ extensions = ["myst_parser"]
 root_doc = HOME
 # Pages link to these, so they belong to the site.
 include_patterns = ["*.md", "docs/**.md", ".github/*.md", "client/**.md", "cluster/**.md"]
-exclude_patterns = [".venv", "build"]
+exclude_patterns = [".venv", "build", "**/node_modules"]
 myst_heading_anchors = 4
 html_theme = "furo"
 html_title = "raftq"
