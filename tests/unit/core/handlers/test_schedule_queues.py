@@ -20,6 +20,14 @@ def test_client_cannot_claim_or_move_schedule() -> None:
     assert table.do(modify(changes=[change(row, queue="/shop/mail")])) == RESERVED
 
 
+def test_claim_needs_entry_to_refuse_schedules_that_are_not_due() -> None:
+    table = TaskTable()
+    insert = modify(inserts=[op.Insert(SCHEDULES, "s", op.DELAY, 60_000)])
+    table.do(op.with_header(insert, is_scheduler=True))
+    assert not table.machine.queues[SCHEDULES].claimable_count(table.now_ms)
+    assert table.machine.claim_needs_entry(["/a", SCHEDULES], table.now_ms)
+
+
 def test_queue_of_schedules_obeys_max_tasks_but_no_rate() -> None:
     table = TaskTable()
     table.configure("/shop/*", rate="1/s", max_tasks=5)
