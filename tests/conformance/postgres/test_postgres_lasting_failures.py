@@ -51,6 +51,10 @@ async def problems_of(node: Any) -> str:
     return "\n".join(f"{problem.severity}: {problem.what}" for problem in problems)
 
 
+async def is_clear(node: Any) -> bool:
+    return not await problems_of(node)
+
+
 async def test_node_that_cannot_connect_for_values_leases_nothing(database, person):
     async with node_over(as_role(database), spills_all=True) as node:
         await node.do(INSERT)
@@ -69,7 +73,8 @@ async def test_node_that_cannot_connect_for_values_leases_nothing(database, pers
         assert [(row.value, row.claims) for row in (await node.do(claim("/a"))).tasks] == [
             (b"large", 1)
         ]
-        assert await problems_of(node) == ""
+        # Other loops may have been refused their first connection, and each recovers at its own next try.
+        await until(lambda: is_clear(node))
 
 
 @pytest.mark.parametrize(
@@ -88,13 +93,10 @@ async def test_problems_include_a_failing_loop_until_it_succeeds(
     async def is_reported() -> bool:
         return f"warning: {warning}: permission denied" in await problems_of(node)
 
-    async def is_clear() -> bool:
-        return not await problems_of(node)
-
     await person.execute(f"REVOKE {privilege} FROM {database.schema}")
     async with node_over(as_role(database)) as node:
         node.backend._snapshots.request()
         await until(is_reported)
         assert node.backend.status().ready
         await person.execute(f"GRANT {privilege} TO {database.schema}")
-        await until(is_clear)
+        await until(lambda: is_clear(node))
