@@ -90,6 +90,7 @@ _STATUSES: Final = {
     "failed": TaskResultStatus.FAILED,
     "cancelled": TaskResultStatus.FAILED,
 }
+_ON_ARRIVAL: Final = datetime.fromtimestamp(0, UTC)  # a node replaces this time with its own
 _CANCELLED: Final = "the task was cancelled"
 _FINAL_STATUSES: Final = {TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED}
 
@@ -266,11 +267,12 @@ class RaftqBackend(BaseTaskBackend):
         job_args = reference, _as_json([*args]), _as_json(kwargs)
         # ``run_after`` is only a lower bound, so a past one must not count against ``expires``.
         is_past = task.run_after and task.run_after.timestamp() < reference.enqueued_at.timestamp()
-        function = function.options(at=None if is_past else task.run_after, priority=task.priority)
+        at = None if is_past else task.run_after
         if database := self.options.get("database"):
             connections[database].ensure_connection()
             function = function.options(connection=connections[database].connection)
-        return function, job_args
+            at = at or _ON_ARRIVAL  # nor must the time in the transaction and the inbox
+        return function.options(at=at, priority=task.priority), job_args
 
     def _queue_of(self, task: Task) -> str:
         name = task.queue_name

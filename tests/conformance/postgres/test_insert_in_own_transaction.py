@@ -446,10 +446,16 @@ async def test_enqueue_rejects_async_connection(database, monkeypatch):
             ship.options(connection=connection).enqueue(1)
 
 
+AGE_INBOX_BY_A_DAY = """
+UPDATE {schema}.inbox
+SET task = task::jsonb || jsonb_build_object('at', greatest((task::jsonb->'at')::bigint - 86400000, 0))
+"""
+
+
 def confirm(order: int) -> None: ...
 
 
-async def test_django_task_can_join_transaction(database, backend, monkeypatch):
+async def test_django_task_joins_transaction_and_does_not_age_in_it(database, backend, monkeypatch):
     if not settings.configured:
         settings.configure()
     if django.VERSION >= (6,):  # these imports need the settings
@@ -463,13 +469,15 @@ async def test_django_task_can_join_transaction(database, backend, monkeypatch):
     monkeypatch.setattr(sys.modules[__name__], "confirm", task(confirm))
     handler = django_connections(database)
     monkeypatch.setattr("raftq.django.backend.connections", handler)
-    tasks = RaftqBackend("default", {"OPTIONS": {"path": "/shop", "database": "default"}})
+    options = {"path": "/shop", "database": "default", "expires": "1h"}
+    tasks = RaftqBackend("default", {"OPTIONS": options})
 
     def place_orders() -> str:
         handler["default"].set_autocommit(False)
         tasks.enqueue(confirm, [7], {})
         handler["default"].rollback()
         id_: str = tasks.enqueue(confirm, [8], {}).id
+        handler["default"].connection.execute(AGE_INBOX_BY_A_DAY.format(schema=database.schema))
         handler["default"].commit()
         handler["default"].close()
         return id_
