@@ -1,13 +1,15 @@
 """A node leaves no session state or server processes behind, and its tables stay bounded."""
 
 import asyncio
+import logging
 from typing import Any
 
 import pytest
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.state_machine.task_table import modify
 
-from raftq_cluster.backends.postgres import snapshots
+from raftq_cluster.backends import start_progress
+from raftq_cluster.backends.postgres import log_connection, snapshots
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
@@ -131,6 +133,23 @@ async def test_snapshot_is_written_and_loaded_in_bounded_parts(
     assert (indexes, count >= 25, largest <= 1_300) == (1, True, True)
     async with node_over(database) as late:
         assert len(await late.ask(queries.Tasks("/a", "", (), 99, omit_values=True))) == 50
+
+
+async def test_slow_start_reports_its_snapshot_and_its_replay(
+    database: Database, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with node_over(database) as node:
+        node.backend._snapshots.request()
+        await node.do(op.Tick())
+        await until(node.backend._snapshots.latest_index)
+        for id_ in "abc":
+            await node.do(insert(id_))
+    caplog.set_level(logging.INFO, start_progress.__name__)
+    monkeypatch.setattr(start_progress, "INTERVAL_S", 0)
+    monkeypatch.setattr(log_connection, "MAX_ROWS", 3)  # so the replay needs another round trip
+    async with node_over(database):
+        assert "of the snapshot is loaded" in caplog.text
+        assert "the log is replayed" in caplog.text
 
 
 async def test_running_node_accepts_a_server_with_another_identity(database: Database) -> None:
