@@ -42,7 +42,12 @@ LONG_MS: Final = 100 * MAX_RUN_MS
 
 def draw_logs() -> list[list[bytes]]:
     """Return logs of encoded entries."""
-    logs = [_many_woken_workflows(), _woken_in_batch_queue(), _many_debts()]
+    logs = [
+        _many_woken_workflows(),
+        _many_short_workflows(),
+        _woken_in_batch_queue(),
+        _many_debts(),
+    ]
     for seed in range(EPISODES):
         clients = _Clients(seed)
         logs.append(clients.run(STEPS))
@@ -84,6 +89,18 @@ def _many_woken_workflows() -> list[bytes]:
     store.do(modify(inserts=inserts))
     store.do(_start_and_release(*store.do(claim("/a", limit=3 * KEPT_TURNS)).tasks))
     store.do(claim("/a", limit=2 * KEPT_TURNS))
+    return store.log
+
+
+def _many_short_workflows() -> list[bytes]:
+    """End more than ``KEPT_TURNS`` workflows in their first run, and claim from a backlog beside woken ones."""
+    store = _Store()
+    inserts = [op.Insert("/a", f"t{number}", kind=WORKFLOW) for number in range(2 * KEPT_TURNS)]
+    store.do(modify(inserts=inserts))
+    rows = store.do(claim("/a", limit=KEPT_TURNS + 20)).tasks
+    store.do(_start_and_release(*rows[:10]))
+    store.do(modify(deletes=[target(row) for row in rows[10:]]))
+    store.do(claim("/a", limit=10))
     return store.log
 
 

@@ -173,11 +173,10 @@ class Episode:
             self._add(self._draw("groups", *GROUPS), after=after)
 
     def _replace(self) -> None:
-        """Replace a job of a backlog. The new one inherits its place, except in a strict group."""
+        """Replace a waiting job. The new one inherits its place, except in a strict group."""
         needed = {job.after for job in self._jobs.values()}
         jobs = [it for it in self._jobs.values() if it.key and it.row.id not in needed]
-        backlog = [it for it in jobs if not it.row.claimant and len(self._ready(it.row.group)) > 1]
-        for old in self._one_of(backlog):
+        for old in self._one_of([job for job in jobs if not job.row.claimant]):
             del self._jobs[old.row.id]
             new = self._add(old.row.group, old.key)
             if self._order != "strict":
@@ -262,6 +261,8 @@ class Episode:
             for dependent in self._jobs.values():
                 if dependent.after == job.row.id:
                     dependent.since_ms = dependent.due_ms = self.store.now_ms
+                    if self._order == "strict" and "batch_size" not in self._settings:
+                        dependent.since_ms = dependent.row.created
 
     def _dead_letter(self) -> None:
         needed = {job.after for job in self._jobs.values()}

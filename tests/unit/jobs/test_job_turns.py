@@ -8,6 +8,8 @@ from raftq.testing import InMemoryApp
 
 pytestmark = pytest.mark.slow
 
+SEQUENTIAL = {"order": "fifo", "max_running_per_group": 1}
+
 
 @pytest.fixture
 def jobs(app):
@@ -124,7 +126,77 @@ def test_strict_job_that_has_started_stays_ahead_of_older_and_newer_ones(
     event.enqueue("pay")
     event.enqueue("refund")
     jobs.advance("1m")
-    assert ran == ["pay", "pay", "refund", "expire"]
+    rest = ["refund", "expire"] if wait == "delay" else ["expire", "refund"]
+    assert ran == ["pay", "pay", *rest]
+
+
+@pytest.mark.parametrize("keep", [None, "1h"])
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({"order": "strict"}, [1, 2, 3]), (SEQUENTIAL, [1, 2, 3]), ({"max_running": 1}, [1, 3, 2])],
+)
+def test_after_keeps_order_of_sequential_group(app, jobs, ran, *, options, expected, keep):
+    @app.job(keep=keep, **options)
+    async def event(number: int) -> None:
+        ran.append(number)
+
+    event.options(after=[event.enqueue(1)]).enqueue(2)
+    event.enqueue(3)
+    jobs.queue.clock.jump(1_000)
+    jobs.advance()
+    assert ran == expected
+
+
+def test_strict_batch_waits_to_fill_after_its_jobs_are_unblocked(app, jobs, ran):
+    @app.job
+    async def approve() -> None: ...
+
+    @app.batch_job(size=10, wait="5s", order="strict", per_group=True)
+    async def events(numbers: list[int]) -> None:
+        ran.append(numbers)
+
+    for number in range(3):
+        events.options(after=[approve.options(delay=10 + number).enqueue()]).enqueue(number)
+    jobs.advance("1m")
+    assert ran == [[0, 1, 2]]
+
+
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_requeued_workflow_regains_its_place_in_sequential_group(app, jobs, ran, sleeps):
+    async def record(number: int) -> None:
+        ran.append(number)
+        if ran == [1]:
+            app.client.pause_group("/shop", "acme")
+            raise Reject("no address")
+
+    @app.workflow(**SEQUENTIAL)
+    async def event(flow: AsyncFlow, number: int) -> None:
+        if sleeps:
+            await flow.sleep("10s")
+        await flow.step(record, number)
+
+    first, *_ = [event.options(group="acme").enqueue(number) for number in (1, 2, 3)]
+    jobs.advance("1m")
+    first.requeue()
+    app.client.resume_group("/shop", "acme")
+    jobs.advance("1m")
+    assert ran == [1, 1, 2, 3]
+
+
+@pytest.mark.parametrize("options", [{"order": "strict"}, SEQUENTIAL])
+def test_requeued_job_stays_behind_delayed_one_whose_result_it_takes(app, jobs, ran, options):
+    @app.job(keep="1h", **options)
+    async def event(name: str, earlier: Job[None] | None = None) -> None:
+        del earlier
+        ran.append(name)
+
+    pay = event.options(delay="10s").enqueue("pay")
+    ship = event.enqueue("ship", pay)
+    jobs.advance("1m")
+    ship.requeue()
+    pay.requeue()
+    jobs.advance()
+    assert ran == ["pay", "ship", "pay", "ship"]
 
 
 @pytest.mark.parametrize("busy_s", [0, 20])

@@ -57,7 +57,7 @@ def test_debts_are_bounded_and_counted_as_memory(monkeypatch: pytest.MonkeyPatch
     overhead = Overhead()
     scale = shares.Shares(overhead)
     for group, run_ms in (("a", 3_000), ("b", 1_000), ("c", 2_000)):
-        scale.remember(group, scale.charge(0, run_ms, rivals=100))
+        scale.remember(group, scale.charge(0, run_ms, rivals=100, now_ms=1))
     assert overhead.size_bytes == 2 * DEBT_BYTES
     assert [scale.recall(group) > 0 for group in "abc"] == [True, False, True]
     assert overhead.size_bytes == 0
