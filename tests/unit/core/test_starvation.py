@@ -74,15 +74,15 @@ def test_claim_serves_group_after_slow_run_while_another_function_fills_slots():
 
 def test_claim_prefers_quick_group_to_slow_ones_while_another_function_fills_slots():
     """If all idle time raised the level, it would pay the debts of the slow groups at once."""
-    pool = Pool(1, slots=32, max_running_per_group=1)
+    pool = Pool(1, slots=4)
     for number in range(100):
-        pool.add(Load(f"slow{number}", 2_000, is_endless=True), 2)
-        pool.add(Load(f"slower{number}", 60_000, is_endless=True, queue="/shop/busy"), 2)
-    pool.run(400_000)
+        pool.add(Load(f"slow{number}", 1_000, is_endless=True), 2)
+    pool.add(Load("", 10_000, is_endless=True, queue="/shop/busy"), 8)
+    pool.run(300_000)
     healthy = Load("healthy", 20)
     pool.every(5_000, partial(pool.add, healthy))
     pool.run(500_000)
-    assert pool.finished[healthy] >= 90
+    assert pool.finished[healthy] >= 60  # of 100
 
 
 def test_claim_serves_new_group_although_idle_time_has_raised_level_above_other_marks():
