@@ -12,12 +12,13 @@ from typing import Final, Self
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
 from raftq.jobs.definition import InMemory, app_state
+from raftq.jobs.scheduling.in_code import declare_schedules
 from raftq.jobs.worker_setup import WorkerApp, pools_of, worker_of
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue, node_of
 from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.transport.event_loop import running_loop
-from raftq.wire.durations import Duration, duration_ms
+from raftq.wire.durations import DAY_MS, Duration, duration_ms
 from raftq.wire.queues import Queue
 from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rates import WAKE_MS
@@ -114,8 +115,7 @@ class InMemoryApp:
 
     async def aadvance(self, duration: Duration = 0) -> None:
         """Like :meth:`advance`, for tests that run in an event loop."""
-        clock = self.queue.clock
-        until_ms = clock.time_ms() + duration_ms(duration)
+        until_ms = self.queue.clock.time_ms() + duration_ms(duration)
         async with self.queue.async_client() as client:
             # The worker uses the real clock for job timeouts, because the test's clock stands still while a job runs.
             worker = worker_of(
@@ -129,10 +129,21 @@ class InMemoryApp:
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
                 while (next_ms := node_of(self.queue).next_arrival_ms()) and next_ms < until_ms:
-                    clock.jump(next_ms - clock.time_ms())
+                    await self._move_clock(client, next_ms)
                     await self._wait_until_idle(client, worker)
-                clock.jump(until_ms - clock.time_ms())
+                await self._move_clock(client, until_ms)
                 await self._wait_until_idle(client, worker)
+
+    async def _move_clock(self, client: AsyncClient, to_ms: int) -> None:
+        """Set the clock. Declare the schedules before each new day, because the node deletes undeclared ones.
+
+        The worker cannot do that, because it repeats its declarations by the real clock.
+        """
+        clock = self.queue.clock
+        if to_ms // DAY_MS > clock.time_ms() // DAY_MS:
+            for app in self._apps:
+                await declare_schedules(client, app.functions.values())
+        clock.jump(to_ms - clock.time_ms())
 
     @asynccontextmanager
     async def _serving(self, worker: Worker) -> AsyncIterator[asyncio.Task[None]]:

@@ -380,3 +380,48 @@ def test_result_says_how_to_run_an_external_job_in_a_test(upload) -> None:
         in_memory.advance()
         with pytest.raises(TimeoutError, match=r'mock.patch.object\(thumbnail, "function"'):
             handle.result(0)
+
+
+class UsersInMemoryApp(InMemoryApp):
+    """A subclass, such as an application's tests may have."""
+
+
+@pytest.mark.parametrize("in_memory", [InMemoryApp, UsersInMemoryApp])
+@pytest.mark.parametrize(
+    ("schedule", "duration", "count"),
+    [("0 3 * * *", "30d", 30), ("@weekly", "70d", 10), ("@monthly", "365d", 12)],
+)
+def test_advance_keeps_schedules_for_longer_than_a_week(in_memory, schedule, duration, count):
+    shop = App("/shop")
+    films = App("/films")
+    shop.job(name="report", schedule=schedule)(lambda: ran.append("job"))
+    films.workflow(name="report", schedule=schedule)(lambda flow: flow.step(note_workflow))
+    with in_memory(shop, films, now=datetime(2030, 1, 1, tzinfo=UTC)) as jobs:
+        jobs.advance(duration)
+        assert (ran.count("job"), ran.count("workflow")) == (count, count)
+        assert len(shop.client.schedules()) == 2  # the last monthly run is at the very end
+
+
+def note_workflow() -> None:
+    ran.append("workflow")
+
+
+def test_advance_keeps_pauses_and_settings_of_the_test():
+    shop = App("/shop")
+    report = shop.job(name="report", schedule="@daily", rate="9/s")(lambda: ran.append("job"))
+    with InMemoryApp(shop) as jobs:
+        jobs.advance()
+        shop.client.pause_schedule(report.queue)
+        shop.client.pause_group("/shop", "acme")
+        shop.client.configure(report.queue, rate="1/m")
+        settings = shop.client.settings()
+        report.options(group="acme").enqueue()
+        jobs.advance("30d")
+        assert ran == []
+        assert shop.client.settings() == settings
+
+
+def test_in_memory_app_stores_nothing_on_entry():
+    with InMemoryApp(app):
+        assert app.client.queues() == []
+        assert app.client.docs("/shop/raftq-functions") == []
