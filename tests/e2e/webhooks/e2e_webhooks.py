@@ -24,8 +24,8 @@ DEAD: Final = [f"dead-{number}" for number in range(50)]
 SLOTS: Final = 16  # in each of two workers, so that the dead endpoints outnumber them
 # The next release passes a new parameter, so the old workers cannot run its jobs.
 NEXT_RELEASE: Final = {
-    "deliver(url: str, event: str)": "deliver(url: str, event: str, version: int = 1)",
-    ".enqueue(url, event)": ".enqueue(url, event, 2)",
+    "deliver(endpoint_id: int, event: str)": "deliver(endpoint_id: int, event: str, version: int = 1)",
+    ".enqueue(endpoint_id, event)": ".enqueue(endpoint_id, event, 2)",
 }
 
 
@@ -69,7 +69,15 @@ class Sender:
         self.db: Any = psycopg.connect(dsn) if dsn else self._example["connect"]()
         stack.enter_context(closing(self.db))
         if dsn:
-            self.db.execute("CREATE TEMPORARY TABLE endpoints (name text, url text)")
+            self.db.execute("CREATE TEMPORARY TABLE endpoints (id integer)")
+
+    def add_endpoints(self, urls: list[str]) -> None:
+        """The example's workers read the URLs from SQLite on either backend."""
+        with closing(self._example["connect"]()) as db, db:
+            db.executemany("INSERT INTO endpoints (id, url) VALUES (?, ?)", enumerate(urls, 1))
+        if isinstance(self.db, psycopg.Connection):
+            self.db.execute("INSERT INTO endpoints SELECT generate_series(1, %s)", [len(urls)])
+            self.db.commit()
 
     def install(self, source: str) -> None:
         Path("webhooks.py").write_text(source)
@@ -116,6 +124,7 @@ def sender(
             dsn, schema = shared_server().dsn, flags[flags.index("--postgres-schema") + 1]
             environment = {"RAFTQ_URL": node.text_url, "RAFTQ_POSTGRES_SCHEMA": schema}
         monkeypatch.chdir(tmp_path)
+        monkeypatch.delenv("HTTPS_PROXY", raising=False)
         for name, value in environment.items():
             monkeypatch.setenv(name, value)
         yield Sender(stack, environment, dsn)
@@ -124,10 +133,8 @@ def sender(
 def test_example_delivers_in_order_through_kill_and_deploy(
     endpoints: Endpoints, sender: Sender
 ) -> None:
-    for name in endpoints.received:
-        url = f"http://127.0.0.1:{endpoints.server_port}/{name}"
-        sender.db.execute(f"INSERT INTO endpoints VALUES ('{name}', '{url}')")
-    sender.db.commit()
+    base_url = f"http://127.0.0.1:{endpoints.server_port}"
+    sender.add_endpoints([f"{base_url}/{name}" for name in endpoints.received])
     workers = [sender.start_worker(), sender.start_worker()]
     sender.publish(range(4))
     until(lambda: endpoints.count_with(1) > 0, "deliveries are under way")
