@@ -1,0 +1,193 @@
+"""Combinations of features that have gone wrong in other queues and workflow engines, each named in its test."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+
+import raftq
+from raftq.testing import InMemoryApp
+from raftq.testing.clock import settle
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def jobs(app, monkeypatch):
+    # A busy machine needs longer than the default for 42 MB of results.
+    monkeypatch.setattr("raftq.testing.jobs.JOBS_TIMEOUT_S", WAIT_TIMEOUT_S)
+    with InMemoryApp(app, now=datetime(2030, 1, 1, tzinfo=UTC)) as in_memory:
+        yield in_memory
+
+
+def test_wait_for_ends_during_retry_delay_of_step(app, jobs, log):
+    # Restate 1.8.1: a deadline of 3 s waits for a step's retry delay of 25 s.
+    async def call() -> None:
+        log.append("call")
+        raise raftq.RetryError("busy", delay="25m")
+
+    @app.workflow
+    async def order(flow) -> str:
+        try:
+            await asyncio.wait_for(flow.step(call), 180)
+        except TimeoutError:
+            return "timed out"
+        return "called"
+
+    handle = order.enqueue()
+    jobs.advance("179s")
+    assert handle.status().state != "finished"
+    jobs.advance("1s")
+    assert handle.result() == "timed out"
+    jobs.advance("1h")
+    assert log == ["call"]
+
+
+def test_step_starts_once_beside_failing_step(app, jobs, log):
+    # Restate 1.8.1: a good step with one attempt starts five times beside a failing one.
+    has_failed = asyncio.Event()
+
+    async def good() -> None:
+        log.append("good")
+        await has_failed.wait()
+        await settle()  # the worker handles the failure while this step runs
+
+    async def flaky() -> None:
+        log.append("flaky")
+        has_failed.set()
+        if log.count("flaky") < 5:
+            raise raftq.RetryError("busy", delay="1s")
+
+    @app.workflow
+    async def order(flow) -> None:
+        await asyncio.gather(
+            flow.options(attempts=1).step(good), flow.options(attempts=5).step(flaky)
+        )
+
+    handle = order.enqueue()
+    jobs.advance("1m")
+    assert handle.status().state == "finished"
+    assert (log.count("good"), log.count("flaky")) == (1, 5)
+
+
+def test_patched_is_true_in_new_workflow_after_parallel_steps_and_retries(app, jobs, log):
+    # Rivet 3.0.0: after parallel steps and a retry, a new workflow takes the old version's path.
+    answers = []  # of all replays
+
+    async def flaky(name: str) -> None:
+        log.append(name)
+        if log.count(name) == 1:
+            raise raftq.RetryError("busy", delay="1m")
+
+    @app.workflow
+    async def order(flow) -> None:
+        async def branch(name: str) -> None:
+            await flow.step(flaky, name)
+            answers.append(flow.patched(name))
+            await flow.step(str, name)
+
+        await asyncio.gather(branch("left"), branch("right"))
+        await branch("joined")
+        await flow.sleep("1m")
+
+    handle = order.enqueue()
+    for _ in range(4):
+        jobs.advance("1m")  # each call starts a new worker, which replays the journal
+    assert handle.status().state == "finished"
+    assert len(answers) > 3
+    assert all(answers)
+
+
+def test_schedule_does_not_repeat_deleted_run(app, jobs, log):
+    # firm-queue 1.0.0: deleting a finished run fires its schedule again.
+    @app.job(schedule="@hourly", keep="1d")
+    async def report() -> None:
+        log.append(raftq.current_job().id)
+
+    jobs.advance("61m")
+    (run,) = app.client.tasks(id=log)
+    app.client.modify(deletes=[run.delete(force=True)])
+    jobs.advance("58m")
+    assert len(log) == 1
+    jobs.advance("1m")
+    assert len(log) == 2
+
+
+@pytest.mark.asyncio
+async def test_schedule_is_not_doubled_by_worker_that_starts_during_run(app, jobs, log):
+    # django-dbtasks 0.5.0: a worker that starts during a run doubles the schedule.
+    may_end = asyncio.Event()
+
+    @app.job(schedule="@hourly")
+    async def report() -> None:
+        log.append(raftq.current_job().created.hour)
+        await may_end.wait()
+
+    await jobs.aadvance()
+    jobs.queue.clock.jump(HOUR_MS)
+    async with jobs.queue.async_client() as client:
+        old_worker = app.worker(client=client)
+        async with serving(old_worker) as old_serving:
+            await until(lambda: log)
+            old_worker.stop()
+            async with serving(app.worker(client=client)):
+                await settle()
+                may_end.set()
+                await old_serving
+    await jobs.aadvance("2h")
+    assert log == [1, 2, 3]
+
+
+def test_delay_outlasts_short_retention(app, jobs, log):
+    # threadmill 0.8.4: the retention of results also deletes delayed tasks.
+    @app.job(keep="1m", expires="1m", history="1h")
+    async def remind(text: str) -> None:
+        log.append(text)
+
+    remind.options(delay="400d").enqueue("later")
+    finished = remind.enqueue("now")
+    jobs.advance("399d")
+    assert app.client.tasks(id=finished.id) == []
+    assert log == ["now"]
+    jobs.advance("1d")
+    assert log == ["now", "later"]
+
+
+def test_rate_does_not_inherit_usage_of_rate_per_group(app, jobs, log):
+    # pyrate-limiter 4.6.0: a second rate inherits the first one's usage, and blocks for 12 hours.
+    @app.job(rate_per_group="2/h")
+    async def call(tenant: str) -> None:
+        log.append(tenant)
+
+    for _ in range(2):
+        call.options(group="acme").enqueue("acme")
+    jobs.advance()
+    app.client.configure(call.queue, rate="1/s")
+    for tenant in ("globex", "initech"):
+        call.options(group=tenant).enqueue(tenant)
+    jobs.advance()
+    assert len(log) == 2
+    jobs.advance("1s")
+    assert sorted(log) == ["acme", "globex", "initech"]
+    jobs.advance("29m")
+    assert log.count("acme") == 1
+    jobs.advance("1m")
+    assert log.count("acme") == 2
+
+
+def test_batch_job_stores_results_that_are_too_large_only_together(app, jobs, log):
+    # outbox-sqs 0.1.1: items that are too large only together fail together.
+    result_bytes = 1_300_000
+
+    @app.batch_job(size=32, wait="1s", keep="1h")
+    async def render(pages: list[int]) -> list[str]:
+        log.append(len(pages))
+        return [str(page).ljust(result_bytes) for page in pages]
+
+    handles = [render.enqueue(page) for page in range(32)]
+    jobs.advance("1s")
+    assert log == [32]
+    for page, handle in enumerate(handles):
+        result = handle.result()
+        assert (result.rstrip(), len(result)) == (str(page), result_bytes)
