@@ -7,7 +7,7 @@ schedule is checked like its next run.
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
@@ -22,7 +22,7 @@ from raftq.jobs.definition import app_state, spec_of
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
-from raftq.jobs.serialization.codec import InvalidValue
+from raftq.jobs.serialization.codec import InvalidValue, collecting_renames
 from raftq.jobs.serialization.json_types import decode_custom
 from raftq.model.values import encode_json
 from raftq.wire.job_header import META, decode_header
@@ -44,13 +44,22 @@ class QueueReplay(NamedTuple):
     jobs: int  # how many were checked
     cannot_continue: dict[str, str]  # the reason, by the id of the job
     invalid: dict[str, str]  # likewise, of those whose arguments a validator refuses
+    renames: dict[str, str]  # likewise, of those that may lose the value of a renamed field
     is_workflow: bool
+
+
+class ScheduleReplay(NamedTuple):
+    """The result for the schedules that programs have set for one function."""
+
+    queue: str
+    cannot_run: dict[str, str]  # the reason, by the key of the schedule
+    renames: dict[str, str]  # likewise, of those that may lose the value of a renamed field
 
 
 def replay_jobs(
     invocation: Invocation, modules: tuple[str, ...]
-) -> tuple[list[QueueReplay], list[tuple[ScheduleInfo, str]]]:
-    """Import the apps in ``modules``, and replay their unfinished jobs. Also return why schedules could not run."""
+) -> tuple[list[QueueReplay], list[ScheduleReplay]]:
+    """Import the apps in ``modules``, and replay their unfinished jobs and the next runs of their schedules."""
     invocation.export_to_environment()  # so that clients which the user's code opens get the command's options
     apps = load_apps(modules)
     with client_for_apps(apps, invocation) as client:
@@ -71,8 +80,22 @@ def replay_jobs(
             for it in client.schedules(app.path or "/")
             if it.key
         }
-        reasons = [(it, _schedule_mismatch(client, functions, it)) for it in schedules.values()]
-        return replays, [(it, why) for it, why in reasons if why]
+        return replays, _replay_schedules(client, functions, schedules.values())
+
+
+def _replay_schedules(
+    client: Client, functions: Functions, schedules: Iterable[ScheduleInfo]
+) -> list[ScheduleReplay]:
+    replays: dict[str, ScheduleReplay] = {}
+    for schedule in schedules:
+        replay = replays.setdefault(schedule.queue, ScheduleReplay(schedule.queue, {}, {}))
+        with collecting_renames() as suspected:
+            why = _schedule_mismatch(client, functions, schedule)
+        if why:
+            replay.cannot_run[schedule.key] = why
+        if suspected:
+            replay.renames[schedule.key] = suspected[0]
+    return list(replays.values())
 
 
 def _schedule_mismatch(client: Client, functions: Functions, schedule: ScheduleInfo) -> str:
@@ -104,13 +127,17 @@ def _replay_queue(
     """Replay the jobs of a function, which the new code may lack."""
     jobs, function = 0, functions.get(queue)
     cannot_continue, invalid, is_workflow = {}, {}, False
+    renames = {}
     for tasks in _unfinished(client, queue):
         has_journals = isinstance(function, Workflow)
         journals = bridge_of(client).run(partial(_journals, tasks)) if has_journals else {}
         for task in tasks:
             is_dead, why = task.queue != queue, ""
             try:
-                why = _mismatch(client, functions, task, journals.get(task.id, []))
+                with collecting_renames() as suspected:
+                    why = _mismatch(client, functions, task, journals.get(task.id, []))
+                if suspected:
+                    renames[task.id] = suspected[0]
             except Reject as error:
                 if not is_dead:
                     invalid[task.id] = str(error)
@@ -119,7 +146,7 @@ def _replay_queue(
         jobs += len(tasks)
         is_workflow |= any(task.kind == "workflow" for task in tasks)
         progress.add(len(tasks))
-    return QueueReplay(queue, jobs, cannot_continue, invalid, is_workflow)
+    return QueueReplay(queue, jobs, cannot_continue, invalid, renames, is_workflow)
 
 
 def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:

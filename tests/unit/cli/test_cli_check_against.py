@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
+import raftq
 from raftq import App
 from raftq.cli import replay_check
 from raftq.testing import InMemoryApp
@@ -280,3 +281,116 @@ def test_check_against_names_each_job_with_unreadable_value(jobs, check, monkeyp
     assert ran.code == 2
     for handle in handles:
         assert any(handle.id in line and says in line for line in ran.out.splitlines()), ran.out
+
+
+REFUNDS = """
+import dataclasses
+import msgspec
+from pydantic import AliasChoices, BaseModel, Field, model_validator
+
+{header}
+    id: int
+    {fields}
+
+requested = raftq.Signal("refunds", list[Refund])
+
+def decide() -> list[Refund]:
+    return [Refund(id=1, amount=5)]
+
+@app.job
+def refund(refunds: list[Refund]) -> None: ...
+
+@app.workflow
+def settle(flow, place: str, refunds: list[Refund]) -> None:
+    if place == "result":
+        flow.options(name="decide").step(decide)
+    if place == "signal":
+        flow.receive(requested)
+    flow.receive("never")
+"""
+MODEL = "class Refund(BaseModel):"
+PLACES = ["job", "schedule", "argument", "result", "signal"]
+MIGRATION = """cents: int | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def migrate(cls, data):
+        return {"cents": data.get("amount"), **data}
+"""
+
+
+@pytest.fixture
+def check_refund(jobs, check, monkeypatch):
+    """Store a ``Refund`` with an ``amount`` in some place, and check code in which it has other fields."""
+
+    def check_refund(place: str, header: str, fields: str) -> Ran:
+        monkeypatch.setattr(app, "functions", dict(app.functions))
+        old = {"app": app, "raftq": raftq, "__name__": __name__}
+        exec(REFUNDS.format(header=header, fields="amount: int | None = None"), old)
+        refunds = old["decide"]()
+        if place == "job":
+            old["refund"].options(delay="1h").enqueue(refunds)
+        elif place == "schedule":
+            old["refund"].options(key="acme").schedule("@monthly", refunds)
+        else:
+            handle = old["settle"].enqueue(place, refunds if place == "argument" else [])
+            handle.send(old["requested"], refunds)
+        jobs.advance()
+        return check(("def pack", REFUNDS.format(header=header, fields=fields) + "\ndef pack"))
+
+    return check_refund
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    "header", [MODEL, "@dataclasses.dataclass\nclass Refund:", "class Refund(msgspec.Struct):"]
+)
+def test_check_against_warns_about_renamed_field(check_refund, place, header):
+    ran = check_refund(place, header, "cents: int | None = None")
+    assert ran.code == 1, ran
+    assert "Refund ignores the stored key 'amount', while cents gets its default" in ran.out
+    assert "that could lose a value: 1, such as" in ran.out
+
+
+@pytest.mark.parametrize("place", ["job", "result"])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        "",
+        "amount: int | None = None; note: str = ''",
+        "cents: int | None = Field(None, alias='amount'); note: str = ''",
+        "cents: int = Field(0, validation_alias=AliasChoices('cents', 'amount')); note: str = ''",
+        MIGRATION,
+    ],
+    ids=["removed", "added", "alias", "validation_alias", "validator"],
+)
+def test_check_against_is_ok_if_no_field_loses_its_value(check_refund, place, fields):
+    ran = check_refund(place, MODEL, fields)
+    assert ran.code == 0, ran
+
+
+def test_check_against_is_ok_for_hint_that_only_pydantic_resolves(check, monkeypatch):
+    code = """
+import dataclasses
+import pydantic
+
+def define_cart():
+    Count = int
+
+    @dataclasses.dataclass
+    class Item:
+        count: "Count"
+
+    class Cart(pydantic.BaseModel):
+        item: Item
+
+    return Cart
+
+@app.job
+def buy(cart: define_cart()) -> None: ...
+"""
+    monkeypatch.setattr(app, "functions", dict(app.functions))
+    exec(code, {"app": app, "__name__": __name__})
+    app.client.put("/shop/buy", {"cart": {"item": {"count": 1}}})
+    ran = check(("def pack", f"{code}\ndef pack"))
+    assert (ran.code, "5 checked" in ran.out) == (0, True), ran

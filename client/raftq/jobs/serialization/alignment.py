@@ -47,6 +47,18 @@ def renamed_fields(value: Any, json: Any) -> list[tuple[Any, str]]:
     ]
 
 
+def suspected_renames(value: Any, json: Any) -> Iterator[str]:
+    """Describe each field that got its default while its record ignored a key of ``json``, as after a rename."""
+    for record, name, stored in _omissions(value, json):
+        if name in getattr(record, "model_fields_set", ()):  # a validator has filled the field
+            continue
+        ignored = stored.keys() - accepted_keys(record)
+        for field in (hint_of(type(record)).fields or {}).values():
+            ignored -= {field.key, *field.aliases}
+        if ignored:
+            yield f"{type(record).__name__} ignores the stored key {min(ignored)!r}, while {name} gets its default"
+
+
 def _omissions(value: Any, json: Any) -> Iterator[tuple[Any, str, dict[str, Any]]]:
     for part, encoded in _aligned(value, json, (set, frozenset)):
         hint = hint_of(type(part))
