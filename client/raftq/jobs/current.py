@@ -137,8 +137,10 @@ class CurrentJob(MigrationHints):
         It inherits this job's headers, and its ``group`` and ``priority`` unless its options name others.
 
         The follow-up can have the key of this job. If this job has ``keep``, that needs ``replace=True``, or it is a
-        duplicate. If another job has its key, the rules of ``enqueue`` apply when this job finishes. So the returned
-        handle cannot tell whether it is a duplicate of that one.
+        duplicate. If another caller has replaced this job meanwhile, that replacement runs instead of the follow-up.
+
+        For any other key, the rules of ``enqueue`` apply when this job finishes. So the returned handle cannot tell
+        whether it is a duplicate of another job.
 
         Raises:
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.

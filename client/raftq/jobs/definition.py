@@ -128,6 +128,7 @@ class JobSpec:
     def __init__(self, config: JobConfig, arguments: Arguments) -> None:
         self.config = config
         self.arguments = arguments
+        self.has_warned_of_own_key = False  # see ``RunState._drop_duplicate``
 
     def final_insert(self, insert: Insert) -> Insert:
         """Return the insert for a call. A workflow adds its own rules here."""

@@ -22,6 +22,7 @@ from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
 from raftq.model.task_logs import add_emits, add_log_parts
 from raftq.model.tasks import Insert, Modification, Task, versions_of
+from raftq.model.values import decode_json, encode_json
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.names import key_conflict
@@ -141,9 +142,12 @@ class RunState:
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
-        if self._keeps_key_of(insert) and not job.is_replacement:
-            self._drop_duplicate(job, insert)
-            return
+        if insert.key and (insert.queue, insert.key) == (self.task.queue, self.task.key):
+            if self._keeps_key() and not job.is_replacement:
+                self._drop_duplicate(job, insert)
+                return
+            # The final commit frees this job's key, so "replace" could only delete another caller's replacement.
+            insert.if_key_exists = "replace_failed"
         if ref_of(job).waits_for_key():
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
@@ -157,25 +161,36 @@ class RunState:
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.add(job, insert)
 
-    def _keeps_key_of(self, insert: Insert) -> bool:
-        """Return whether this job holds an insert's key beyond its end. A node would let the final commit take it."""
-        if not insert.key or (insert.queue, insert.key) != (self.task.queue, self.task.key):
-            return False
+    def _keeps_key(self) -> bool:
+        """Return whether this job holds its key beyond its end. A node would let the final commit take it."""
         keep_ms = self.task.keep_ms or spec_of(self._function).config.keep_ms or 0
         return keep_ms > 1  # a node stores ``keep=0`` as 1 ms
 
     def _drop_duplicate(self, job: Job[Any], insert: Insert) -> None:
-        """Make the handle refer to this job. Warn about a delay, which shows that the job was meant to run again."""
+        """Make the handle refer to this job. Warn if a delay or other arguments suggest that it should run again."""
         if conflict := key_conflict(insert.queue, insert.key, insert.group, self.task.group):
             raise InvalidRequest(conflict)
         ref_of(job).id, job.is_new = self.id, False
+        spec = spec_of(self._function)
         if insert.delay or insert.at or insert.after:
-            _log.warning(
-                "%s: the job %s has enqueued its own key for later, which keep= makes a duplicate;"
-                " to run it again, pass replace=True",
-                insert.queue,
-                self.id,
-            )
+            self._warn_of_duplicate("for later")
+        elif not spec.has_warned_of_own_key and self._has_other_arguments(insert):
+            # One warning is enough, because a crawler that passes a depth relies on such duplicates.
+            spec.has_warned_of_own_key = True
+            self._warn_of_duplicate("with other arguments")
+
+    def _has_other_arguments(self, insert: Insert) -> bool:
+        # Decode the task's value again, because the function may have changed its arguments in place.
+        return bool(decode_json(encode_json(insert.value)) != self.task.value_as(object))
+
+    def _warn_of_duplicate(self, how: str) -> None:
+        _log.warning(
+            "%s: the job %s has enqueued its own key %s, which keep= makes a duplicate;"
+            " to run it again, pass replace=True",
+            self.task.queue,
+            self.id,
+            how,
+        )
 
     def add_modification(self, modification: Modification) -> None:
         """Add other changes to the final commit. Raise ``Reject`` if it would be too large."""

@@ -1,6 +1,9 @@
 """Follow-up jobs with keys: a key conflict does not run the parent again."""
 
 from collections.abc import Iterator
+from contextvars import Context
+from itertools import product
+from typing import Any
 
 import pytest
 
@@ -266,8 +269,8 @@ def test_own_key_is_a_duplicate_with_keep(caplog, way, is_batch_job, keep, first
 
     def fetch(number: int) -> None:
         ran.append(number)
-        if number == 1:
-            handles.append(WAYS[way](function.options(key="home", **again), 2))
+        if len(ran) == 1:
+            handles.append(WAYS[way](function.options(key="home", **again), number))
 
     def fetch_all(numbers: list[int]) -> None:
         fetch(*numbers)
@@ -279,10 +282,85 @@ def test_own_key_is_a_duplicate_with_keep(caplog, way, is_batch_job, keep, first
     with InMemoryApp(app) as jobs:
         job = function.options(key="home", **first).enqueue(1)
         jobs.advance("1m")
-        assert ran == ([1, 2] if outcome == "follows" else [1])
+        assert ran == ([1, 1] if outcome == "follows" else [1])
         if outcome != "follows":
             assert [(it.id, it.is_new) for it in handles] == [(job.id, False)]
     assert ("replace=True" in caplog.text) == (outcome == "warned")
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("step", "warnings"), [(0, 0), (1, 2)])
+def test_own_key_with_other_arguments_warns_once_for_each_function(caplog, way, step, warnings):
+    app = App("/sync")
+
+    def read(cursor: tuple[str, Any]) -> None:
+        job = current_job()
+        cursor[1]["page"] += step  # in place, which must not hide the difference
+        WAYS[way](app.functions[job.task.queue].options(key=job.task.key), cursor)
+
+    functions = [app.job(name=name, keep="1d")(read) for name in ("users", "orders")]
+    with InMemoryApp(app) as jobs:
+        for function, key in product(functions, ["acme", "beta"]):
+            job = function.options(key=key).enqueue(("all", {"page": 1}))
+            jobs.advance()
+            assert job.result() is None
+    assert caplog.text.count("replace=True") == warnings
+
+
+def replace_as_another_caller(function, *args):
+    return Context().run(function.options(key="k", replace=True).enqueue, *args)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("is_batch_job", [False, True])
+@pytest.mark.parametrize("keep", [None, "1h"])
+def test_own_key_does_not_delete_replacement_of_another_caller(way, is_batch_job, keep):
+    app = App("/feeds")
+    polled = []
+
+    def poll(url: str) -> None:
+        polled.append(url)
+        if len(polled) == 2:
+            replace_as_another_caller(function, "new")
+        WAYS[way](function.options(key="k", delay="1m", replace=True), url)
+
+    def poll_all(urls: list[str]) -> None:
+        poll(*urls)
+
+    if is_batch_job:
+        function = app.batch_job(size=1, keep=keep)(poll_all)
+    else:
+        function = app.job(keep=keep)(poll)
+    with InMemoryApp(app) as jobs:
+        function.options(key="k").enqueue("old")
+        jobs.advance("150s")
+    assert polled == ["old", "old", "new", "new"]
+
+
+@pytest.mark.parametrize(("is_replaced", "expected"), [(False, "last"), (True, "new")])
+def test_dependent_of_own_key_gets_result_of_the_job_that_follows(is_replaced, expected):
+    app = App("/feeds")
+    results = []
+
+    @app.job
+    def show(page: raftq.Job[str]) -> None:
+        results.append(page.result())
+
+    @app.job(keep="1h")
+    def poll(url: str) -> str:
+        if url == "old":
+            job = current_job()
+            successor = poll.options(key="k", replace=True)
+            job.then(successor, "first")
+            job.then(show, job.then(successor, "last"))
+            if is_replaced:
+                replace_as_another_caller(poll, "new")
+        return url
+
+    with InMemoryApp(app) as jobs:
+        poll.options(key="k").enqueue("old")
+        jobs.advance("1m")
+    assert results == [expected]
 
 
 def test_follow_up_can_take_the_result_of_a_duplicate_of_its_parent() -> None:
