@@ -389,11 +389,11 @@ class App(MigrationHints):
         """Store headers with each new job, such as the request's tenant. A :meth:`middleware` reads ``job.headers``.
 
         ``enqueue``, ``then`` and ``with_start`` call the function at once with the new :class:`Job`, and ``schedule``
-        calls it with None. They raise its errors. It returns strings by name; a value of None omits that header, even an
-        inherited one if the app has a middleware. It can also return None to add nothing. Later functions override
-        earlier ones.
+        calls it with None. They raise its errors. It returns strings by name; None omits one header, or all. Later
+        functions override earlier ones.
 
-        Children and follow-ups inherit headers, and a workflow's body never calls it.
+        Children and follow-ups inherit headers. None never removes an inherited header, but any string overrides it,
+        even an empty one. A workflow's body never calls the function.
 
         A job has at most 64 headers with 256 KiB in all. Names that begin with ``raftq-`` are reserved.
         """

@@ -151,7 +151,7 @@ class CurrentJob(MigrationHints):
             raise MisuseError(
                 "a follow-up cannot have connection=: it is part of this job's commit"
             )
-        job, insert = prepare(function, args, kwargs, job_state.app_headers(self.task))
+        job, insert = prepare(function, args, kwargs)
         self._state.add_follow_up(job, with_inherited(insert, function, self.task))
         return job
 

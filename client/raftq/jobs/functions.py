@@ -298,7 +298,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if parents:
             raise TypeError("a schedule takes no jobs as arguments")
         fields: dict[str, Any] = {**options, "key": stored_key(options["key"])}
-        fields["headers"] = _headers_of(self, None, {})
+        fields["headers"] = _headers_of(self, None)
         if meta := (header or {}).get(META):
             fields["meta"] = encode_json(meta)
         times = schedule if isinstance(schedule, Schedule) else Schedule(schedule)
@@ -419,10 +419,7 @@ def _insert_in_transaction(connection: Any, insert: Insert) -> Any:
 
 
 def prepare(
-    function: JobFunction[..., R],
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-    inherited_headers: dict[str, str] | None = None,
+    function: JobFunction[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Job[R], Insert]:
     """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
     _refuse_while_worker_loads(function)
@@ -459,7 +456,7 @@ def prepare(
         after_needs=_after_needs(options, has_parents=bool(parents)),
         key=key,
         if_key_exists="replace" if job.is_replacement else "replace_failed",
-        headers=_headers_of(function, job, inherited_headers or {}) or None,
+        headers=_headers_of(function, job) or None,
         kind="workflow" if spec.is_workflow else "job",
         expires=None if expires_ms is None else expires_ms / 1_000,
         keep=None if keep_ms is None else keep_ms / 1_000,
@@ -476,9 +473,7 @@ def _refuse_while_worker_loads(function: JobFunction[..., Any]) -> None:
         )
 
 
-def _headers_of(
-    function: JobFunction[..., Any], job: Job[Any] | None, inherited: dict[str, str]
-) -> dict[str, str]:
+def _headers_of(function: JobFunction[..., Any], job: Job[Any] | None) -> dict[str, str]:
     """Return the headers of a new job, or for None of a schedule. A body calls no hook, because it is replayed."""
     is_unrecorded = job is not None and options_of(function).get("history") is False
     headers = {HISTORY_HEADER: "off"} if is_unrecorded else {}
@@ -490,8 +485,7 @@ def _headers_of(
         if any(name.startswith(RESERVED_HEADER_PREFIX) for name in given):
             raise TypeError(f"@app.headers cannot set the reserved names {RESERVED_HEADER_PREFIX}*")
         headers |= {name: text for name, text in given.items() if text is not None}
-        inherited = {name: text for name, text in inherited.items() if name not in given}
-    return inherited | headers
+    return headers
 
 
 def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds | None:

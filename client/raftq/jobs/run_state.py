@@ -16,7 +16,7 @@ from raftq.client.calls import NodeLimits, change_document, delete_document, ins
 from raftq.client.sync_client import bridge_of
 from raftq.errors import DependencyError, InvalidRequest, MisuseError
 from raftq.jobs import enqueue, job_state
-from raftq.jobs.definition import JobDefinition, app_state, spec_of
+from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.handles import Job, ref_of
 from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
@@ -152,12 +152,13 @@ class RunState:
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"
             )
-        # In a batch, ``@app.headers`` does not see this job's context, and may return a default tenant.
+        inherited = job_state.app_headers(self.task)
+        own = dict(insert.headers or {})
         if spec_of(self._function).config.batch_size:
-            insert.headers = {**(insert.headers or {}), **job_state.app_headers(self.task)}
-        elif not app_state(self._function.app).middlewares:
-            # Nothing has restored the context, so a hook's None does not mean that this job has cleared it.
-            insert.headers = {**job_state.app_headers(self.task), **(insert.headers or {})}
+            # In a batch, ``@app.headers`` does not see this job's context, and may return a default tenant.
+            insert.headers = own | inherited
+        else:
+            insert.headers = inherited | own
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.add(job, insert)
 

@@ -9,6 +9,10 @@ import raftq
 from raftq.testing import step
 
 tenant = ContextVar[str | None]("tenant", default=None)
+WAYS = {
+    "then": lambda function: raftq.current_job().then(function),
+    "enqueue": lambda function: function.enqueue(),
+}
 
 
 def as_tenant(name, function, *args):
@@ -76,33 +80,48 @@ def test_headers_of_follow_up_are_merged_after_retry(app, jobs):
 
 
 @pytest.mark.usefixtures("hooked")
-def test_follow_up_omits_inherited_header_for_which_hook_returns_none(app, jobs):
+@pytest.mark.parametrize(
+    ("way", "value", "expected"),
+    [("then", None, {"tenant": "acme"}), ("then", "", {"tenant": ""}), ("enqueue", None, {})],
+)
+def test_hook_overrides_inherited_header_only_with_a_string(app, jobs, way, value, expected):
     seen = []
     second = app.job(name="second")(lambda: seen.append(raftq.current_job().headers))
 
     @app.job
     def first() -> None:
-        tenant.set(None)
-        raftq.current_job().then(second)
-        second.enqueue()
+        tenant.set(value)
+        WAYS[way](second)
 
     as_tenant("acme", first.enqueue)
     jobs.advance()
-    assert seen == [{}, {}]
+    assert seen == [expected]
 
 
-def test_follow_up_keeps_inherited_header_if_no_middleware_restores_the_context(app, jobs):
-    seen, requests = [], iter("12")
+@pytest.mark.parametrize("has_middleware", [False, True])
+@pytest.mark.parametrize(("way", "key"), [("then", None), ("then", "own"), ("enqueue", "own")])
+def test_follow_up_keeps_inherited_header_if_no_middleware_restores_the_context(
+    app, jobs, has_middleware, way, key
+):
+    seen = []
+    requests = iter("12")
     app.headers(lambda _job: {"tenant": tenant.get(), "request": next(requests)})
-    second = app.job(name="second")(lambda: seen.append(raftq.current_job().headers))
+
+    def trace(_job):
+        yield
+
+    if has_middleware:
+        app.middleware(trace)
 
     @app.job
-    def first() -> None:
-        raftq.current_job().then(second)
+    def poll() -> None:
+        seen.append(raftq.current_job().headers)
+        if len(seen) == 1:
+            WAYS[way](poll.options(key=key))
 
-    as_tenant("acme", first.enqueue)
+    as_tenant("acme", poll.options(key="own").enqueue)
     jobs.advance()
-    assert seen == [{"tenant": "acme", "request": "2"}]
+    assert seen == [{"tenant": "acme", "request": request} for request in "12"]
 
 
 @pytest.mark.parametrize("is_async", [False, True])
