@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -56,6 +56,9 @@ from raftq.workflows.values import to_raw
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
+# The options that a signal's request can carry; see ``WorkflowHandle._start``.
+_START_OPTIONS: Final = {"key", "delay_s", "priority", "group", "keep_ms", "expires_ms"}
+
 
 class Workflow(JobFunction[P, R_co]):
     """A workflow function. ``enqueue`` takes its arguments without the flow, and ``options`` is that of a job.
@@ -103,11 +106,10 @@ class Workflow(JobFunction[P, R_co]):
         that stores the signal. ``is_new`` then says whether the last one has. They also need the permission ``insert``.
 
         Raises:
-            TypeError: there is no ``key``, an argument is a job, or you gave ``replace``, ``at``, ``after``, ``history``
-                or ``connection``.
+            TypeError: there is no ``key``, an argument is a job, or you gave an option other than ``key``, ``delay``,
+                ``priority``, ``group``, ``keep`` and ``expires``.
         """
-        unsupported = self._options.keys() & {"replace", "at_ms", "after", "history", "connection"}
-        refuse_options(unsupported, "with_start", "call enqueue(…) first")
+        refuse_options(self._options.keys() - _START_OPTIONS, "with_start", "call enqueue(…) first")
         job, insert = prepare(self, args, kwargs)
         if not job.key or insert.after:
             raise TypeError("with_start needs options(key=…), and takes no jobs as arguments")
