@@ -211,3 +211,14 @@ def test_job_ends_alike_in_all_language_pairs(
         seen = pair.observe(scenario(pair))
         first = first or seen
         assert seen == first | expected, f"producer: {producer}, worker: {worker}"
+
+
+@pytest.mark.parametrize(
+    "key",
+    ["x" * 256, "x" * 257, "x" * 181 + "🚲" * 30, "\ufeff" + "é" * 200, "a\0b", "\0"],
+    ids=["longest whole key", "long key", "cut in a character", "BOM", "NUL", "only NUL"],
+)
+def test_key_deduplicates_across_languages(new_pair: Callable[[str, str], Pair], key: str) -> None:
+    pairs = [new_pair(producer, "python") for producer in LANGUAGES]
+    first, second = (pair.enqueue(key=key, delayMs=HOUR_MS) for pair in pairs)
+    assert first == second

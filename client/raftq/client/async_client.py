@@ -790,7 +790,7 @@ class AsyncClient:
 
     async def delete_history(
         self,
-        path: str | None = None,
+        path: str | UnsetType = UNSET,
         *,
         queue: str | UnsetType = UNSET,
         group: str | UnsetType = UNSET,
@@ -802,13 +802,14 @@ class AsyncClient:
         """Delete the records that :meth:`search_history` finds with these filters, on all nodes. Return their number.
 
         Raises:
-            InvalidRequest: you gave no filter, an empty path, or only an app's path that is not written as ``"/shop/*"``.
+            InvalidRequest: you gave no filter, one that is empty or None, or only an app's path that is not
+                written as ``"/shop/*"``.
             PermissionDenied: ``path`` has no queue on which you have admin and read. Without a path, you need both on
                 ``queue``, or on all queues.
         """
-        request = history_wire.DeleteRequest(
-            queue=queue, id=id, key=key, text=text, **_fields({"path": path, "group": group})
-        )
+        filters = {"path": path, "queue": queue, "group": group, "key": key, "text": text, "id": id}
+        _refuse_none(filters)
+        request = history_wire.DeleteRequest(**_fields(filters))
         return (
             await self._calls.change(
                 "delete_history", request, history_wire.DeleteReply, idempotency_key
@@ -1281,7 +1282,8 @@ class AsyncClient:
         returns it; ``origin``, the queue from which a task was dead-lettered; ``key_prefix``, the beginning of its key; and
         ``since``, a datetime or how long ago, such as ``"2d"``. That applies to the time at which a job ended or was
         dead-lettered, and for any other job to the time at which it was enqueued. An empty filter is refused, except for
-        the ``key_prefix`` of this listing, and so is a ``group`` or ``key_prefix`` of None.
+        the ``key_prefix`` of this listing, and so is a ``group`` or ``key_prefix`` of None. An action, such as
+        :meth:`cancel`, refuses None for every filter except ``since``, and a ``key_prefix`` of more than 184 bytes.
         """
         request = job_api.JobsRequest(
             path=path,
@@ -1329,7 +1331,7 @@ class AsyncClient:
             key=key,
             path=path,
             state=state,
-            **await filter_fields(self, filters),
+            **await _action_fields(self, filters),
         )
         return [] if request.ids == [] else (await self._all_pages(request)).results
 
@@ -1362,7 +1364,7 @@ class AsyncClient:
         if bool(ids) == bool(path or queue):
             raise InvalidRequest("name a path or a dead-letter queue, or the ids of tasks")
         request = job_api.RequeueRequest(
-            ids=ids, path=path, queue=queue, to=to or UNSET, **await filter_fields(self, filters)
+            ids=ids, path=path, queue=queue, to=to or UNSET, **await _action_fields(self, filters)
         )
         request.max_results = job_api.MAX_IDS if ids else 1
         total = await self._all_pages(request)
@@ -1413,7 +1415,7 @@ class AsyncClient:
             path=path,
             force=force,
             before=await self.time(),
-            **await filter_fields(self, filters),
+            **await _action_fields(self, filters),
         )
         count = 0
         while True:
@@ -1462,6 +1464,18 @@ async def filter_fields(client: AsyncClient, filters: Mapping[str, Any]) -> dict
     if filters.get("key_prefix", "") is None:
         raise InvalidRequest("key_prefix is None: leave it out to select all keys")
     return _fields(filters) | {"since": await moment_ms(filters.get("since"), client.time)}
+
+
+async def _action_fields(client: AsyncClient, filters: Mapping[str, Any]) -> dict[str, Any]:
+    """Like :func:`filter_fields`, for an action, which a value that is missing by mistake must not widen."""
+    _refuse_none({name: value for name, value in filters.items() if name != "since"})
+    return await filter_fields(client, filters)
+
+
+def _refuse_none(filters: Mapping[str, Any]) -> None:
+    for name, value in filters.items():
+        if value is None:
+            raise InvalidRequest(f"{name} is None: leave it out to select all")
 
 
 async def send_action(

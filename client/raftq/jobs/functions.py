@@ -63,7 +63,7 @@ from raftq.jobs.serialization.json_types import decode_custom, encode_custom
 from raftq.model.tasks import Insert, Task
 from raftq.model.values import encode_json
 from raftq.postgres import insert as insert_in_transaction
-from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
+from raftq.wire.documents import MAX_KEY_PREFIX_BYTES, MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.wire.job_header import META
 from raftq.wire.names import (
@@ -586,7 +586,10 @@ def _stored_group(group: object) -> str:
 
 
 def stored_key(key: object) -> str:
-    """Return a job's key as its task stores it. A key that a node would refuse is replaced by its SHA-256 hash.
+    """Return a job's key as its task stores it.
+
+    A key that a node would refuse becomes its beginning, which ``key_prefix`` can match, and its SHA-256 hash.
+    The TypeScript package must store the same text.
 
     Raises:
         ValueError: the key is empty. Otherwise all jobs whose key is missing by accident would be the same job.
@@ -597,7 +600,8 @@ def stored_key(key: object) -> str:
     encoded = text.encode()
     if len(encoded) <= MAX_TASK_KEY_BYTES and "\0" not in text:
         return text
-    return f"sha256:{hashlib.sha256(encoded).hexdigest()}"
+    start = encoded.partition(b"\0")[0][:MAX_KEY_PREFIX_BYTES].decode(errors="ignore")
+    return f"{start} sha256:{hashlib.sha256(encoded).hexdigest()}"
 
 
 def _try_defer(job: Job[Any], insert: Insert) -> bool:

@@ -47,6 +47,8 @@ ExactName = Annotated[str, Meta(min_length=1)]
 ExactNames = Annotated[list[ExactName], Meta(max_length=1_000)]
 Order = Literal["random", "fifo", "priority", "strict"]
 MAX_TASK_KEY_BYTES = 256
+# Clients store a longer key as this many of its bytes, followed by " sha256:" and 64 hex digits.
+MAX_KEY_PREFIX_BYTES = 184
 TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*\Z")]
 KeyRule = Literal["replace_failed", "keep", "replace", "fail", "replace_failed_or_fail"]
 AfterNeeds = Literal["end", "success", "result"]

@@ -6,6 +6,7 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import (
     ANONYMOUS,
+    MAX_KEY_PREFIX_BYTES,
     Claimant,
     Document,
     ExactName,
@@ -53,6 +54,16 @@ def is_under(queue: str, path: str) -> bool:
     return f"{queue}/".startswith(f"{path_name(path)}/")
 
 
+def key_prefix_error(prefix: str) -> str:
+    """Return why an action cannot select by this ``key_prefix``, or "" if it can."""
+    if len(prefix.encode(errors="replace")) <= MAX_KEY_PREFIX_BYTES:
+        return ""
+    return (
+        f"the key prefix of an action has at most {MAX_KEY_PREFIX_BYTES} bytes, because no more of a long key is"
+        " stored: shorten it, or select the jobs by id"
+    )
+
+
 class JobFilter(TaskFilter):
     """The fields that select jobs."""
 
@@ -75,7 +86,7 @@ class JobsRequest(JobFilter):
 
     ``key_prefix`` is the beginning of its key, case-sensitively. ``since`` (inclusive, in ms since the epoch) applies to the
     time at which a job ended or was dead-lettered, and for any other job to the time at which it was enqueued. Later pages
-    keep the ``since`` of the first.
+    keep the ``since`` of the first. An action refuses a ``key_prefix`` of more than 184 bytes.
 
     Send ``next`` of a response as ``cursor``, with the same filter. A page can be empty without being the last one.
     """

@@ -12,6 +12,7 @@ import type * as wire from "./wire.ts";
 import { Worker } from "./worker.ts";
 
 const MAX_KEY_BYTES = 256;
+const MAX_KEY_PREFIX_BYTES = 184; // what a longer key keeps before its hash, so that `key_prefix` finds it
 
 /** A client of one cluster. A failed call rejects with a {@link RaftqError}. */
 export class Client<App = AnyApp> {
@@ -190,8 +191,9 @@ export class Client<App = AnyApp> {
 
   /**
    * Calls any JSON endpoint, with failover. `fields` has the path's `{id}`, and the body or the query. A `group`,
-   * `key`, `key_prefix`, `id`, `ids`, `queue` or `path` that is null, undefined or `[]` is a `TypeError`. Other empty
-   * selectors, such as `key: ""`, are refused too.
+   * `key`, `key_prefix`, `id`, `ids`, `queue` or `path` that is null, undefined or `[]` is a `TypeError`. In a
+   * request that cancels, requeues, moves or deletes, so is every other filter except `since`. Other empty selectors,
+   * such as `key: ""`, are refused too.
    */
   async request<M extends Method, P extends Path<M>>(
     method: M,
@@ -200,7 +202,7 @@ export class Client<App = AnyApp> {
     options?: CallOptions,
   ): Promise<Reply<M, P>> {
     checkOptions(options, CALL);
-    checkSelectors(fields);
+    checkSelectors(fields, path);
     // A bulk change needs a time, so that a retry spares later tasks. A caller who repeats a key must repeat that too.
     if (/^\/v1\/(delete|move)-tasks$/.test(path) && !options?.idempotencyKey)
       fields = { before: (await this.request("GET", "/v1/time", {}, options)).now, ...fields };
@@ -323,8 +325,10 @@ function keyText(key: Key): string {
     throw new TypeError("a key must be a number, or a string that is not empty");
   }
   const text = String(key);
-  const isStorable = Buffer.byteLength(text) <= MAX_KEY_BYTES && !text.includes("\0");
-  return isStorable ? text : `sha256:${createHash("sha256").update(text).digest("hex")}`;
+  if (Buffer.byteLength(text) <= MAX_KEY_BYTES && !text.includes("\0")) return text;
+  const start = Buffer.alloc(MAX_KEY_PREFIX_BYTES);
+  const startBytes = start.write(text.split("\0")[0]!); // writes only whole characters
+  return `${start.toString("utf8", 0, startBytes)} sha256:${createHash("sha256").update(text).digest("hex")}`;
 }
 
 function runFields({ priority, group, headers, keepMs, expiresMs }: RunOptions): Partial<wire.SetScheduleRequest> {

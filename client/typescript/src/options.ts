@@ -32,11 +32,15 @@ export function checkOptions<T extends object, Name extends keyof T>(
 }
 
 const SELECTORS = ["group", "key", "key_prefix", "id", "ids", "queue", "path"];
+const ACTIONS = ["/v1/cancel", "/v1/requeue", "/v1/delete-tasks", "/v1/move-tasks", "/v1/history/delete"];
+// Every other field of an action counts as a selector, so that a new filter is checked too.
+const OPTIONAL_IN_ACTIONS = ["since", "before", "cursor", "to", "force", "max_results", "claimant", "dry_run"];
 
 /** Throws a `TypeError` for a selector that the request would omit, so that it would apply to all tenants or jobs. */
-export function checkSelectors(fields: object = {}): void {
+export function checkSelectors(fields: object = {}, path = ""): void {
   for (const [name, value] of Object.entries(fields)) {
-    if (SELECTORS.includes(name) && (typeof value === "function" || ![value ?? []].flat().length))
+    const isSelector = ACTIONS.includes(path) ? !OPTIONAL_IN_ACTIONS.includes(name) : SELECTORS.includes(name);
+    if (isSelector && (typeof value === "function" || ![value ?? []].flat().length))
       throw new TypeError(`${name} has no value; omit the field if it should not restrict the request`);
   }
 }

@@ -35,7 +35,8 @@ export function producerTests(port: number): void {
     const first = await client.enqueue(queue, {}, { key });
     const second = await client.enqueue(queue, {}, { key });
     assert.deepEqual([first.isNew, second.isNew, second.id], [true, false, first.id]);
-    assert.equal((await taskOf(first)).key, `sha256:${createHash("sha256").update(key).digest("hex")}`);
+    const hash = createHash("sha256").update(key).digest("hex");
+    assert.equal((await taskOf(first)).key, `${"é".repeat(92)} sha256:${hash}`);
     assert.ok((await client.enqueue(queue, {}, { key, ifKeyExists: "replace" })).isNew);
   });
 
@@ -166,6 +167,29 @@ export function producerTests(port: number): void {
     await client.request("GET", "/v1/queues", { prefix: [] });
     const { state, group, key } = await job.status();
     assert.deepEqual([state, group, key], ["waiting", "acme", "7"]);
+  });
+
+  test("an action refuses any filter without a value except since, and a listing ignores it", async () => {
+    const queue = newQueue();
+    await client.enqueue(queue, {});
+    const filtersByPath = {
+      "/v1/cancel": ["err", "error", "origin", "state"],
+      "/v1/requeue": ["err", "error", "origin", "state"],
+      "/v1/delete-tasks": ["err", "error", "origin"],
+      "/v1/move-tasks": ["err", "error", "origin"],
+      "/v1/history/delete": ["text"],
+    };
+    for (const [path, names] of Object.entries(filtersByPath)) {
+      for (const name of names) {
+        for (const none of [null, undefined]) {
+          const action = client.request("POST", path as "/v1/cancel", { queue, [name]: none });
+          await assert.rejects(action, new RegExp(`TypeError: ${name} has no value`));
+          assert.equal((await client.request("GET", "/v1/jobs", { queue, [name]: undefined })).tasks.length, 1);
+        }
+      }
+    }
+    const unset: object = { since: undefined, cursor: undefined, dry_run: undefined, force: undefined };
+    assert.equal((await client.request("POST", "/v1/delete-tasks", { queue, ...unset })).count, 1);
   });
 
   test("signal and update refuse the id of another function's workflow", async () => {

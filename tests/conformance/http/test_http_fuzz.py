@@ -25,6 +25,7 @@ from schemathesis.specs.openapi.checks import (
 from tests.support.in_process.http_node import serving
 from tests.support.samples import bounded
 
+from raftq.wire.jobs import key_prefix_error
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import KEY_HEADER
@@ -134,6 +135,8 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
     fields = case.body if isinstance(case.body, dict) else case.query
     given = {name for name, value in fields.items() if value}
     if str(fields.get("path")).rstrip("/").endswith("*"):
+        return True
+    if case.method.upper() == "POST" and key_prefix_error(str(fields.get("key_prefix", ""))):
         return True
     selection = given & {"id", "key", "workflow"}
     names_one_workflow = selection in ({"id"}, {"id", "workflow"}, {"key", "workflow"})

@@ -11,9 +11,11 @@ from tests.support.in_process import node as nodes
 from tests.support.in_process.shard_pair import client_of, joined_shards
 
 from raftq import AsyncClient, Insert, InvalidRequest
+from raftq.client.async_client import send_bulk
 from raftq.jobs.scheduling.in_code import send
 from raftq.model.task_logs import Append
 from raftq.wire import documents as wire
+from raftq.wire.jobs import MoveTasksRequest
 from raftq.wire.schedule_documents import SetScheduleRequest
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends import task_pages
@@ -464,6 +466,41 @@ async def test_key_prefix_selects_the_same_jobs_in_each_verb(shop):
     assert [it.id for it in (await client.jobs("/shop", key_prefix="7/")).tasks] == ["a"]
     assert await client.delete_tasks(queue=f"{MAIL}/err", key_prefix="x") == 1
     assert await shop.states(*"abcd") == ["cancelled", "waiting", "failed"]
+
+
+async def test_actions_refuse_key_prefix_that_would_miss_long_keys(shop):
+    prefix = "é" * 92 + "x"
+    await shop.add("a", key=prefix)
+    client = shop.client
+
+    async def move_tasks(**fields):
+        await send_bulk(client, MoveTasksRequest(to="other", **fields))
+
+    for action in (client.cancel, client.requeue, client.delete_tasks, move_tasks):
+        with pytest.raises(InvalidRequest, match="184 bytes"):
+            await action(queue=MAIL, key_prefix=prefix)
+    with pytest.raises(InvalidRequest, match="184 bytes"):
+        await client.delete_tasks("/empty", group="acme", key_prefix=prefix)
+    assert len((await client.jobs("/shop", key_prefix=prefix)).tasks) == 1
+
+
+async def test_actions_refuse_none_for_each_filter_except_since(shop):
+    await shop.add("a")
+    await shop.fail_all()
+    client = shop.client
+    filters = set(wire.TaskFilter.__struct_fields__) - {"since"}
+    for action, names in [
+        (client.cancel, {*filters, "path", "key", "state"}),
+        (client.requeue, {*filters, "path"}),
+        (client.delete_tasks, {*filters, "path"}),
+        (client.delete_history, {"group", "path", "id", "key", "text"}),
+    ]:
+        for name in names:
+            with pytest.raises(InvalidRequest, match=name):
+                await action(queue=f"{MAIL}/err", **{name: None})
+    listed = await client.jobs("/shop", err=None, error=None, origin=None, since=None)
+    assert [task.state for task in listed.tasks] == ["failed"]
+    assert await client.delete_tasks(queue=f"{MAIL}/err", since=None) == 1
 
 
 @on_each_store

@@ -117,6 +117,13 @@ def test_command_passes_each_filter_and_refuses_an_empty_one(
     assert name in Filters.__annotations__
 
 
+@pytest.mark.parametrize("command", ["cancel", "requeue", "rm --group a", "fork"])
+def test_action_refuses_key_prefix_that_would_miss_long_keys(raftq: Raftq, command: str) -> None:
+    line = f"{command} /shop --dry-run --key-prefix {'x' * 184}"
+    assert raftq(line).code == NOTHING
+    assert "184 bytes" in raftq(line + "x").err
+
+
 @pytest.mark.parametrize(
     "words",
     ["jobs", "failures", "history", "history --group a --delete --yes", "queues pause --group a"],

@@ -160,6 +160,35 @@ def test_handle_by_key_has_id_of_last_lookup():
     assert handle.id == job.id
 
 
+@pytest.mark.parametrize(
+    ("prefix", "rest"),
+    [
+        ("crawl-7/", "x" * 300),
+        ("é" * 92, "x" * 300),
+        ("x" * 183, "🚲" * 30),
+        ("crawl-7/", "\0"),
+    ],
+    ids=["long key", "longest prefix", "cut in a character", "NUL"],
+)
+def test_key_prefix_finds_keys_that_a_node_would_refuse(prefix, rest):
+    ids = {do.options(key=prefix + rest + end).enqueue("a").id for end in "112"}
+    do.options(key="other/" + rest).enqueue("b")
+    assert len(ids) == 2
+    listed = app.client.jobs("/shop", key_prefix=prefix).tasks
+    assert {task.id for task in listed} == ids
+    assert {do.options(key=task.key).enqueue("a").id for task in listed} == ids
+    assert {result.id for result in app.client.cancel(path="/shop", key_prefix=prefix)} == ids
+
+
+def test_schedule_with_long_key_runs_until_it_is_deleted(jobs):
+    key = "é/ " * 100
+    do.options(key=key).schedule("1h", "a")
+    jobs.advance("1h")
+    assert do.unschedule(key)
+    jobs.advance("1h")
+    assert runs == ["a"]
+
+
 def test_after_any_end_rejects_job_arguments():
     with pytest.raises(ValueError, match="after_any_end"):
         publish.options(after_any_end=True).enqueue(do.enqueue("a"))

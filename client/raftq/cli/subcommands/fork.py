@@ -45,6 +45,11 @@ def command(
     the steps before --step, and runs the others with new idempotency keys. The command first names these steps, and asks
     for confirmation. PATH is an app, a function or a dead-letter queue.
     """
+    from raftq.wire.jobs import key_prefix_error
+
+    # The node cannot check the prefix, because it sees only a listing.
+    if error := key_prefix_error(filters["key_prefix"] or ""):
+        raise click.UsageError(error)
     with invocation.client() as client:
         if (filters := given(filters)) or everything:
             # All are listed before the first fork, which might otherwise fail in time to be forked again.

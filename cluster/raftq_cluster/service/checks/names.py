@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftq.wire.documents import MAX_TASK_KEY_BYTES
+from raftq.wire.jobs import key_prefix_error
 from raftq.wire.names import MAX_GROUP_BYTES, MAX_QUEUE_BYTES
 from raftq_cluster.service.refusals import Refusal, over_limit
 
@@ -60,6 +61,12 @@ def check_task_key(key: str, field: str = "key") -> None:
     if key and (size_bytes := len(key.encode())) > MAX_TASK_KEY_BYTES:
         what = f"the key has {size_bytes} bytes"
         raise over_limit("too_large", what, "max_task_key_bytes", MAX_TASK_KEY_BYTES, field)
+
+
+def check_key_prefix(prefix: str) -> None:
+    """Refuse the ``key_prefix`` of an action as ``invalid`` if it would miss long keys."""
+    if error := key_prefix_error(prefix):
+        raise Refusal("invalid", error, field="key_prefix")
 
 
 def check_key(key: str, field: str = "idempotency_key") -> None:

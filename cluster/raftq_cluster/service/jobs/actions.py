@@ -34,7 +34,13 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.outcomes import DEPEND, Modified, Refused
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.checks.names import check_claimant, check_ids, check_key, check_queue
+from raftq_cluster.service.checks.names import (
+    check_claimant,
+    check_ids,
+    check_key,
+    check_key_prefix,
+    check_queue,
+)
 from raftq_cluster.service.jobs import rules
 from raftq_cluster.service.jobs.ancestry import MAX_DEPTH, Ancestry
 from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, States, has_fields
@@ -361,6 +367,7 @@ def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:
 def _check(request: api.ActionRequest) -> None:
     check_claimant(request.claimant)
     check_ids(request.ids or [], "ids")
+    check_key_prefix(request.key_prefix or "")
     if request.idempotency_key:
         check_key(request.idempotency_key)
     if request.queue:

@@ -20,7 +20,7 @@ from raftq_cluster.core.field_types import WORKFLOW, owes_outcome
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.tables.task_state import has_holder
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.checks.names import check_claimant, check_queue
+from raftq_cluster.service.checks.names import check_claimant, check_key_prefix, check_queue
 from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, filter_of, queues_under
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
@@ -36,6 +36,7 @@ async def delete_tasks(
     call: Call, client: ServiceApi, request: api.DeleteTasksRequest
 ) -> tuple[int, api.BulkReply]:
     """Delete some batches of tasks. Raises ``Refusal``."""
+    check_key_prefix(request.key_prefix or "")
     if request.path:
         return await _delete_under(call, client, request)
     options = op.DeleteOptions(force=True) if request.force else ()
@@ -94,6 +95,7 @@ async def move_tasks(
 ) -> tuple[int, api.BulkReply]:
     """Move some batches of tasks. Raises ``Refusal``."""
     check_queue(request.to, "to")
+    check_key_prefix(request.key_prefix or "")
     if request.to == request.queue:
         raise Refusal("invalid", "queue and to are the same", field="to")
     options = op.ChangeOptions(force=True) if request.force else ()
