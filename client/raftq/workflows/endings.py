@@ -44,8 +44,9 @@ TIMED_OUT: Final = "it has reached its timeout"
 MAX_RESUMED_ENTRIES: Final = 900
 MAX_RESUMED_BYTES: Final = 2**20
 _FINAL_CHILD: Final = (
-    "its failed child cannot be resumed, because that has no step to repeat, or its journal has reached"
-    f" {MAX_RESUMED_ENTRIES} entries or {MAX_RESUMED_BYTES >> 20} MiB; a fork repeats all steps of the child"
+    "its failed child cannot be resumed, because that was cancelled, has expired or has no step to repeat,"
+    f" or its journal has reached {MAX_RESUMED_ENTRIES} entries or {MAX_RESUMED_BYTES >> 20} MiB;"
+    " a fork repeats all steps of the child"
 )
 
 

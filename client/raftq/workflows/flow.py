@@ -378,6 +378,7 @@ class AsyncFlow(BaseFlow):
 
         It inherits, and checks its arguments, as a :meth:`child` does.
         If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is replaced.
+        With an ``undo``, a key in use raises ``DependencyError`` instead: catch it where duplicates are expected.
         If another group holds the key, the future raises ``InvalidRequest``, as does that of a child.
         """
         return self._insert("enqueue", function, args, kwargs, lambda id_, _meta, _memo: id_)

@@ -511,7 +511,8 @@ class WorkflowMachine:
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
         # A child that starts again would repeat the steps that the old one has done.
-        final = [it for it in failed if it.kind == "workflow" and not it.can_resume]
+        inserted = [command for command in failed if command.row.child or command.resumes]
+        final = [child for child in inserted if child.kind == "workflow" and not child.can_resume]
         # With the same idempotency key, a step would get the result that was compensated.
         final += [it for it in failed if it.was_undone]
         if undo := next((it for it in failed if it.row.undoes), None):  # nothing else retries it

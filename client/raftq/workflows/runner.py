@@ -733,6 +733,13 @@ class Runner:
         number, child = command.number, command.row.child
         if command.row.refusal is not None:
             self._end_command(wire.Failed(number, command.row.refusal))
+        elif command.kind == "enqueue" and command.undo is not None and not child:
+            # The key's holder may have been compensated, so it cannot stand in for this work.
+            error = DependencyError(
+                f"the key of an enqueue with undo= is in use in {command.row.name}:"
+                " catch DependencyError where duplicates are expected"
+            )
+            self._end_command(wire.Failed(number, store_error(error)))
         elif command.kind == "enqueue":
             self._end_command(wire.Done(number, to_raw(child)))
         elif not child and command.resumes:

@@ -134,3 +134,86 @@ def test_flow_treats_key_in_use_like_enqueue(app, jobs, verb, state, is_replaced
     notify.enqueue()
     jobs.advance()
     assert ("new" in sent) == is_replaced
+
+
+@pytest.fixture
+def charge(app, log):
+    @app.job(keep="1d")
+    def charge() -> None:
+        log.append("charge")
+
+    return charge.options(key="order-7")
+
+
+def test_enqueue_with_undo_stops_fork_until_compensated_job_frees_its_key(app, jobs, log, charge):
+    outages = [raftq.Reject("no carrier")]
+
+    def ship() -> None:
+        if outages:
+            raise outages.pop()
+        log.append("ship")
+
+    @app.workflow
+    async def order(flow):
+        await flow.options(undo=lambda _id: log.append("refund")).enqueue(charge)
+        await flow.sleep("10s")
+        await flow.step(ship)
+
+    handle = order.enqueue()
+    jobs.advance("1m")
+    fork = handle.fork()
+    jobs.advance("1d")
+    assert log == ["charge", "refund"]
+    assert "catch DependencyError" in fork.status().error
+    fork.requeue()
+    jobs.advance("1m")
+    assert log == ["charge", "refund", "charge", "ship"]
+
+
+@pytest.mark.parametrize(("has_undo", "result"), [(True, "caught"), (False, "")])
+def test_enqueue_of_duplicate_raises_only_with_undo(app, jobs, log, charge, has_undo, result):
+    @app.workflow
+    def order(flow) -> str:
+        try:
+            return (flow.options(undo=log.append) if has_undo else flow).enqueue(charge)
+        except raftq.DependencyError:
+            flow.compensate()
+            return "caught"
+
+    charge.enqueue()
+    handle = order.enqueue()
+    jobs.advance()
+    assert handle.result() == result
+    assert log == ["charge"]
+
+
+@pytest.fixture
+def parent(app):
+    @app.workflow(keep="1m")
+    async def build(flow) -> str:
+        return "built"
+
+    @app.workflow
+    async def parent(flow) -> str:
+        return await flow.child(build.options(key="k", delay="1m"))
+
+    return parent
+
+
+def test_requeue_starts_child_workflow_whose_key_was_in_use(jobs, parent):
+    parent.enqueue()
+    jobs.advance()
+    second = parent.enqueue()
+    jobs.advance("5m")
+    second.requeue()
+    jobs.advance("1m")
+    assert second.result() == "built"
+
+
+def test_requeue_says_that_child_workflow_may_have_been_cancelled(app, jobs, parent):
+    handle = parent.enqueue()
+    jobs.advance()
+    app.functions["/shop/build"].job("k").cancel()
+    jobs.advance()
+    with pytest.raises(raftq.InvalidRequest, match="was cancelled, has expired"):
+        handle.requeue()
