@@ -15,6 +15,7 @@ from tests.workflows import (
     batches,
     incidents,
     operators,
+    postponements,
     properties,
     residency,
     streams,
@@ -38,6 +39,7 @@ CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "batches": batches.check_batches,
     "tenants": tenants.check_tenants,
     "values": values.check_values,
+    "postponements": postponements.check_postponements,
 }
 CHECKS_WITH_FAULTS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "faults": properties.check_faults,

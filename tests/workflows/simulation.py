@@ -377,7 +377,7 @@ class Run:
     async def _send_and_wait(self, number: int, name: str) -> None:
         value = signal_value(number)
         reply = await self.client.signal_workflow(
-            name, value, id="order", signal_id=str(number), wait=SIGNAL_WAIT_S
+            name, value, meta={"typed": True}, id="order", signal_id=str(number), wait=SIGNAL_WAIT_S
         )
         self.deliveries[number] = reply, value in self.world.received
 

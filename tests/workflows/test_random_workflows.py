@@ -14,6 +14,7 @@ from tests.workflows import (
     batches,
     incidents,
     operators,
+    postponements,
     properties,
     residency,
     streams,
@@ -48,6 +49,11 @@ def test_updates_of_random_workflows_keep_their_answers_under_faults():
 
 def test_validating_models_of_random_workflows_stay_the_same():
     assert sum(values.check_values(seed)["parcels of two releases"] for seed in range(8))
+
+
+def test_postponed_signals_of_random_workflows_replay_after_a_deploy():
+    counts = sum(map(postponements.check_postponements, range(12)), Counter())
+    assert counts.keys() == {"postponed signals consumed", "postponed signals dropped"}
 
 
 def test_batch_children_of_random_workflows_fail_only_for_themselves():

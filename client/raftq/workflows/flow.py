@@ -48,7 +48,7 @@ from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.body_output import MapProgress
 from raftq.workflows.loop import OrderedTask
-from raftq.workflows.machine import Command, Decode, Restart, WorkflowMachine
+from raftq.workflows.machine import Command, Decode, Restart, TakenSignal, WorkflowMachine
 from raftq.workflows.updates import Signal, UpdateRequest, signal_of, types_of
 
 P = ParamSpec("P")
@@ -556,6 +556,8 @@ class AsyncFlow(BaseFlow):
 
         A :class:`~raftq.Signal` has both. If it has a ``reply``, you get an :class:`~raftq.UpdateRequest`.
         A signal whose value does not match ``type_`` is dropped with a warning, so that no sender can fail the workflow.
+        If it was sent with a typed ``Signal`` and is no update, it first waits up to a day for a worker with compatible
+        code, unless this call times out, is cancelled or gets another signal.
 
         Raises:
             TimeoutError: no such signal was sent in time. A later one stays unread.
@@ -581,29 +583,12 @@ class AsyncFlow(BaseFlow):
         signals: list[Signal[Any, Any]],
         timeout: Duration | None,  # noqa: ASYNC109 - a durable timer
     ) -> tuple[str, Any]:
-        """Even a timeout of 0 is a timer, which fires only after older inbox messages."""
         self._check_caller()
         self._check_has_no_options("receive")
         if not signals:
             raise TypeError("receive_any takes one or more signals")
-        types = {signal.name: types_of(signal).value for signal in signals}
-        machine, names, deadline = self._machine, tuple(types), None
-        try:
-            while (received := machine.take_signal(types)) is None:
-                deadline = deadline or self._timeout_of(names, timeout)
-                if deadline is not None and deadline.done():
-                    error = TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
-                    raise machine.blame(deadline, error)
-                receiver = machine.receiver(types)
-                if deadline is not None:
-                    deadline.add_done_callback(partial(_wake, receiver))
-                try:
-                    await receiver
-                finally:
-                    del machine.receivers[receiver]
-        finally:
-            if deadline is not None:
-                deadline.cancel()
+        machine = self._machine
+        received = await self._next_signal(signals, timeout)
         task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
             # In a race, a buffered signal counts from its arrival.
@@ -617,6 +602,37 @@ class AsyncFlow(BaseFlow):
             value = UpdateRequest(signal, value, partial(self._answer, received.number), stored)
             machine.replies.open(received.number, received.signal, value)
         return signal.name, value
+
+    async def _next_signal(
+        self,
+        signals: list[Signal[Any, Any]],
+        timeout: Duration | None,  # noqa: ASYNC109 - a durable timer
+    ) -> TakenSignal:
+        """Even a timeout of 0 is a timer, which fires only after older inbox messages."""
+        types = {signal.name: types_of(signal).value for signal in signals}
+        may_wait = [signal.name for signal in signals if not types_of(signal).is_update]
+        machine, names, deadline = self._machine, tuple(types), None
+        try:
+            while (received := machine.take_signal(types, may_wait)) is None:
+                deadline = deadline or self._timeout_of(names, timeout)
+                if deadline is not None and deadline.done():
+                    machine.drop_postponed(names)
+                    error = TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
+                    raise machine.blame(deadline, error)
+                receiver = machine.receiver(types)
+                if deadline is not None:
+                    deadline.add_done_callback(partial(_wake, receiver))
+                try:
+                    await receiver
+                except asyncio.CancelledError:
+                    machine.drop_postponed(names)
+                    raise
+                finally:
+                    del machine.receivers[receiver]
+        finally:
+            if deadline is not None:
+                deadline.cancel()
+        return received
 
     def _answer(self, number: str, reply: UpdateReply) -> None:
         (self._check_replier or self._check_caller)()

@@ -88,6 +88,7 @@ class WorkflowHandle(Job[R_co]):
                 it, had already failed, or does not exist.
             SignalConflict: with ``wait``, if an earlier signal with this id had another value.
             SignalTimeout: the signal is still buffered after ``wait``, or until the failed workflow is requeued.
+                That includes the value of a typed ``Signal`` that waits for a worker with compatible code.
             OutcomeUnknown: it is not known what became of the signal, for example because the workflow was deleted.
             Reject: you pass ``wait`` inside a job or a step, which must not wait. Nothing is sent.
             TypeError: the value is not JSON-serializable, or does not have the type of its ``Signal``.
@@ -168,7 +169,8 @@ class WorkflowHandle(Job[R_co]):
                 " may need: use send without wait="
             )
         self._ref.check_is_sent()
-        encoded, meta = pack_signal(value, types_of(signal).value)
+        types = types_of(signal)
+        encoded, meta = pack_signal(value, types.value, is_update=types.is_update)
         sort_sets(value, encoded)
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())

@@ -42,6 +42,7 @@ from raftq.workflows.decoded import Decoded, OwnMemo
 from raftq.workflows.fork_point import ForkPoint
 from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
 from raftq.workflows.matching import describe, is_optional
+from raftq.workflows.postponed_signals import PostponedSignals
 from raftq.workflows.signal_backlog import SignalBacklog
 from raftq.workflows.signal_types import name_of_type
 from raftq.workflows.updates import Replies, size_of
@@ -241,6 +242,7 @@ class WorkflowMachine:
         self._dropped_ids: set[str] = set()
         self.dropped_names: set[str] = set()  # whose last signal was dropped
         self.backlog = SignalBacklog()
+        self.postponed = PostponedSignals()
 
     # --- for the runner -------------------------------------------------------------------------
 
@@ -260,8 +262,9 @@ class WorkflowMachine:
         self.entries += entries
         entries, superseded, undecided = for_replay(entries)
         self.is_replaying = True
-        for entry in entries:
+        for index, entry in enumerate(entries, self.entry_count):
             self._recorded_signals |= entry.read
+            self.postponed.note_stored(entry.postponed, index)
             self.replies.note_stored(entry.replies)
             self.decoded.note_stored(entry.decoded)
             self._recorded_maps |= entry.maps
@@ -385,6 +388,7 @@ class WorkflowMachine:
             entry.waiting = None if receiving == self._noted_waiting else receiving
             dropped = [item for item in self.read_signals.items() if item[1]]
             entry.dropped, entry.held = dict(dropped[:_MAX_DROPPED]), self._changes_of_held()
+            entry.postponed = self.postponed.unstored
         if sum(row.kind == "timer" for row in entry.commands) > 1:
             entry.python = matching.PYTHON
         return entry
@@ -399,6 +403,7 @@ class WorkflowMachine:
         """Open the commands of an entry that has just been stored."""
         self.entries.append(entry)
         self.output.note_stored(entry)
+        self.postponed.note_stored(entry.postponed, self.entry_count)
         self.replies.note_stored(entry.replies)
         self.decoded.note_stored(entry.decoded)
         for command, row in zip(commands, entry.commands, strict=True):
@@ -461,6 +466,7 @@ class WorkflowMachine:
 
     def _clear_metadata(self) -> None:
         self._new_patches, self._new_receivers, self.read_signals = [], [], {}
+        self.postponed.unstored = {}
 
     def _describe_state(self) -> str:
         if self.outcome is not None and self.outcome.state == "failed":
@@ -646,37 +652,81 @@ class WorkflowMachine:
             self._waiters[waiter] = is_met
             await waiter
 
-    def take_signal(self, types: Mapping[str, Any]) -> TakenSignal | None:
-        """Return the oldest unread signal with a name in ``types``. Drop those that have another type."""
+    def take_signal(
+        self, types: Mapping[str, Any], may_wait: Collection[str]
+    ) -> TakenSignal | None:
+        """Return the oldest unread signal with a name in ``types``.
+
+        Drop those that have another type. The last of them may be postponed instead, if its name is in ``may_wait``.
+        """
         self.backlog.note_receive(types)
-        while arrival := next((at for at, it in self._signals.items() if it.name in types), 0):
-            signal = self._signals.pop(arrival)
-            type_ = types[signal.name]
-            self._refresh_id(signal)
-            self.backlog.add(signal, -1)
-            self._signals_taken[signal.name] += 1
-            which = f"{self._signals_taken[signal.name]} {signal.name}"
-            was_accepted = self._recorded_signals.get(which)
-            if was_accepted is False:
-                self._drop(signal)
+        while arrival := next(self._arrivals(types), 0):
+            signal = self._signals[arrival]
+            which = self._next_number(signal.name)
+            can_wait = signal.name in may_wait and self._can_wait(signal, types)
+            if can_wait and self._postpone_if_unreadable(signal):
+                return None
+            if self._recorded_signals.get(which) is False:
+                self._drop(arrival)
                 continue
             try:
-                value = self._value_of(signal, type_, which)
+                value = self._value_of(signal, types[signal.name], which)
             except Exception as error:  # noqa: BLE001 - the checks of a type can raise anything
-                self._drop(signal)
                 reason = headline(error).removeprefix("TypeError: ")[:_MAX_REASON_CHARS]
-                self.read_signals[which] = reason
-                if was_accepted:
-                    self._mismatch = self._mismatch or f"the signal {signal.name}: {reason}"
+                if can_wait and which not in self._recorded_signals and _may_fit_other_code(error):
+                    self.postponed.note_unreadable(which, reason)
+                    if self._postpone_if_unreadable(signal):
+                        return None
+                self._note_mismatch(signal, reason)
+                self._drop(arrival)
             else:
+                self._remove_unread(arrival)
                 self.read_signals[which] = ""
                 self.dropped_names.discard(signal.name)
                 return TakenSignal(signal, which, arrival, value)
         return None
 
+    def drop_postponed(self, names: Collection[str]) -> None:
+        """Drop the postponed signals of a receive that gives up. A later receive could mistake them for its own."""
+        for name in [name for name in self.postponed.since_ms if name in names]:
+            arrival = next(self._arrivals([name]))
+            reason = self.postponed.reason_of(self._next_number(name))
+            self._note_mismatch(self._signals[arrival], reason)
+            self._drop(arrival)
+
+    def _arrivals(self, names: Collection[str]) -> Iterator[int]:
+        return (arrival for arrival, signal in self._signals.items() if signal.name in names)
+
+    def _next_number(self, name: str) -> str:
+        """Return what the metadata calls the oldest unread signal with this name."""
+        return f"{self._signals_taken[name] + 1} {name}"
+
+    def _can_wait(self, signal: wire.Signal, names: Collection[str]) -> bool:
+        """Return whether a signal had its sender's type, has time left, and is the only one with any of these names."""
+        return (
+            isinstance(signal.meta, dict)
+            and signal.meta.get("typed") is True
+            and not self.postponed.has_expired(signal.name, self.loop.now_ms)
+            and len(list(islice(self._arrivals(names), 2))) == 1
+        )
+
+    def _postpone_if_unreadable(self, signal: wire.Signal) -> bool:
+        if not self.postponed.is_unreadable(self._next_number(signal.name), self.entry_count):
+            return False
+        self.postponed.since_ms.setdefault(signal.name, self.loop.now_ms)
+        return True
+
+    def _note_mismatch(self, signal: wire.Signal, reason: str) -> None:
+        """Record why a signal is about to be dropped. If the journal has accepted it, this code does not match."""
+        which = self._next_number(signal.name)
+        self.read_signals[which] = reason
+        if self._recorded_signals.get(which):
+            self._mismatch = self._mismatch or f"the signal {signal.name}: {reason}"
+
     def _value_of(self, signal: wire.Signal, type_: Any, which: str) -> Any:
         stored = packed(msgspec.json.decode(signal.value), signal.meta)
         stored.meta.pop("validated", None)  # any sender can write it
+        stored.meta.pop("typed", None)
         try:
             return unpack(stored, type_, "value", memo=self.memo(which))
         except TypeError as error:
@@ -684,9 +734,18 @@ class WorkflowMachine:
             problem = (
                 "is invalid" if is_invalid else f"does not have the type {name_of_type(type_)}"
             )
-            raise TypeError(f"its value {problem}{str(error).removeprefix('value')}") from None
+            raise TypeError(f"its value {problem}{str(error).removeprefix('value')}") from error
 
-    def _drop(self, signal: wire.Signal) -> None:
+    def _remove_unread(self, arrival: int) -> wire.Signal:
+        signal = self._signals.pop(arrival)
+        self._refresh_id(signal)
+        self.backlog.add(signal, -1)
+        self._signals_taken[signal.name] += 1
+        self.postponed.since_ms.pop(signal.name, None)
+        return signal
+
+    def _drop(self, arrival: int) -> None:
+        signal = self._remove_unread(arrival)
         self._dropped_ids.add(signal.identity())
         self.dropped_names.add(signal.name)
         self.backlog.discard(signal)
@@ -827,6 +886,11 @@ class WorkflowMachine:
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():
                 receiver.set_result(None)
+
+    def _on_reread(self, _: wire.Reread) -> None:
+        for receiver, names in self.receivers.items():
+            if not self.postponed.since_ms.keys().isdisjoint(names):
+                _wake(receiver)
 
     def _on_duplicate(self, _: wire.Duplicate) -> None:
         self.backlog.discard(None)
@@ -1019,6 +1083,11 @@ _HANDLERS: Final[dict[type[Event], Callable[[WorkflowMachine, Any], None]]] = {
 def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)
+
+
+def _may_fit_other_code(error: Exception) -> bool:
+    """Return whether ``_value_of`` has failed because of the value's type, rather than a validator's refusal."""
+    return isinstance(error, TypeError) and not isinstance(error.__cause__, InvalidValue)
 
 
 def _has_raised(task: asyncio.Task[Any], error: BaseException) -> bool:

@@ -230,6 +230,8 @@ class Runner:
             self._events.append(TimedEvent(0, wire.Resumed(self._task.id)))
         for event in status.retry_events(self._machine, self._task, self._journal.last_status):
             self._events.append(TimedEvent(0, event))
+        if self._machine.postponed.since_ms:
+            self._events.append(TimedEvent(0, wire.Reread()))
         if self._task.expired_leases:
             self._record_crash()
 
@@ -489,7 +491,8 @@ class Runner:
                     else children.event_of(record, command, limit)
                 )
             elif record.type == "cancel":
-                is_idle = not (self._attempts or self._events)
+                has_events = any(not isinstance(each.event, wire.Reread) for each in self._events)
+                is_idle = not (self._attempts or has_events)
                 event = wire.Cancel(record.sender, record.text, record.at if is_idle else 0)
             elif record.type == "signal":
                 event = signals.event_of(record)
@@ -685,6 +688,9 @@ class Runner:
             if reason:
                 text, name = "task %s of %s has dropped the signal %s: %s", number.partition(" ")[2]
                 _log.warning(text, self._task.id, self._task.queue, name, reason)
+        for number, reason in self._machine.postponed.new_reasons().items():
+            text = "task %s of %s cannot read the signal %s, which waits for compatible code: %s"
+            _log.warning(text, self._task.id, self._task.queue, number.partition(" ")[2], reason)
         self._worker_name = ""
         self._machine.record(commands, entry)
 

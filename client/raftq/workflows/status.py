@@ -33,16 +33,20 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
     steps = [it for it in commands if it.kind == "step" and not it.failures]
     running = (it.row.name[-_MAX_NAME_CHARS:] for it in steps if not is_held or it.at <= now_ms)
     names = dict.fromkeys(name for names in machine.receivers.values() for name in names)
+    due_times = [max(1, command.at) for command in commands if command.kind in ("timer", "step")]
+    due_times += machine.postponed.reread_at(machine.loop.now_ms)
     waits = wire.Waits(
         signals=list(names)[:MAX_LISTED],
         types=describe_types(machine.awaited_types()),
         children=[it.row.child for it in commands if it.kind in CHILD_KINDS][:MAX_LISTED],
-        until=min((max(1, it.at) for it in commands if it.kind in ("timer", "step")), default=0),
+        until=min(due_times, default=0),
         steps=list(dict.fromkeys(running))[:_MAX_STEPS],
         snooze_reason="" if is_held else next(filter(None, (it.snooze_reason for it in steps)), ""),
         refused=machine.backlog.flooded(),
+        postponed=list(machine.postponed.since_ms)[:_MAX_DROPPED],
     )
-    waits.dropped = [name for name in waits.signals if name in machine.dropped_names][:_MAX_DROPPED]
+    mismatched = machine.dropped_names.union(waits.postponed)
+    waits.dropped = [name for name in waits.signals if name in mismatched][:_MAX_DROPPED]
     if (total := counts.total()) > 1:
         waits.children_total = total
         waits.children_done, waits.children_failed = counts.done, counts.failed

@@ -157,6 +157,10 @@ class Duplicate(_Event):
     """Stands for a signal whose identity the workflow has seen before."""
 
 
+class Reread(_Event):
+    """A worker, which may have other code, tries to read the postponed signals."""
+
+
 class Cancel(_Event):
     """A request to cancel the workflow."""
 
@@ -263,6 +267,7 @@ Event: TypeAlias = (
     Start
     | Signal
     | Duplicate
+    | Reread
     | Cancel
     | Seen
     | Asked
@@ -341,6 +346,8 @@ class JournalEntry(Struct, omit_defaults=True):
     """
     dropped: dict[str, str] = field(default_factory=dict)
     """For the first few signals in ``read`` that had another type, the error."""
+    postponed: dict[str, str] = field(default_factory=dict)
+    """The errors of the signals that had another type, but stay unread (``raftq.workflows.postponed_signals``)."""
     held: dict[str, bool] = field(default_factory=dict)
     """True if ``flow.receive`` has taken a signal in ``read``, but the body has not awaited that call; False once it has."""
     is_partial: bool = False
@@ -420,7 +427,9 @@ class Waits(Struct, omit_defaults=True):
     refused: list[str] = field(default_factory=list)
     """The names of the signals that are refused, because too many of them are unread."""
     dropped: list[str] = field(default_factory=list)
-    """Those of ``signals`` whose last value the workflow has dropped, because it did not match the type."""
+    """Those of ``signals`` whose last value was dropped or postponed, because it did not match the type."""
+    postponed: list[str] = field(default_factory=list)
+    """Those of ``signals`` with a value that waits for a worker with compatible code."""
 
 
 decode_entry: Final = msgspec.json.Decoder(JournalEntry).decode
@@ -477,7 +486,8 @@ def valid_entries(texts: Iterable[bytes | Raw], max_items: int) -> list[JournalE
 def _count_names(entry: JournalEntry) -> int:
     """Return the total length of an entry's other lists and dicts that stay decoded."""
     parts: list[Sized] = [entry.patches, entry.retired, entry.awaited, entry.emitted, entry.maps]
-    parts += [entry.read, entry.dropped, entry.held, entry.decoded, *entry.decoded.values()]
+    parts += [entry.read, entry.dropped, entry.postponed, entry.held]
+    parts += [entry.decoded, *entry.decoded.values()]
     parts += entry.waiting or []
     for event in entry.events:
         if isinstance(event, Failed):

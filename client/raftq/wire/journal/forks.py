@@ -318,6 +318,11 @@ def _without_dropped(
     signals = SignalLog(entries).by_number
     dropped = {number for number, it in signals.items() if _stays_dropped(it, standing)}
     dropped -= {number for entry in cut.head for number in entry.read}
+    # The head's replay needs the signals that it has postponed. So they stay, and are marked as dropped.
+    postponed = dropped & {number for entry in cut.head for number in entry.postponed}
+    dropped -= postponed
+    *head, last = cut.head
+    head.append(replace(last, read=last.read | dict.fromkeys(sorted(postponed), False)))
     counts = Counter[str]()
 
     def kept(event: Event) -> Event:
@@ -326,7 +331,7 @@ def _without_dropped(
         counts[event.name] += 1
         return wire.Duplicate() if f"{counts[event.name]} {event.name}" in dropped else event
 
-    return [replace(it, events=list(map(kept, it.events))) for it in (*cut.head, *cut.tail)]
+    return [replace(it, events=list(map(kept, it.events))) for it in (*head, *cut.tail)]
 
 
 def with_inbox(

@@ -175,6 +175,8 @@ class SignalLog:
         self._apply_metadata(entry)
 
     def _apply_metadata(self, entry: JournalEntry) -> None:
+        for number, reason in entry.postponed.items():
+            self._mark(number, "unread", reason)
         for number, has_type in entry.read.items():
             if number not in self.by_number:
                 continue

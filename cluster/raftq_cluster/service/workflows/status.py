@@ -47,6 +47,8 @@ def _live_text(task: wire.Task, waits: Waits, now_ms: int) -> str:
         is_incompatible = task.reason_code == "incompatible"
         return OTHER_CODE_SUFFIX.removeprefix("is ") if is_incompatible else first_line(task.err)
     text = "; ".join(_activities(task, waits)) or _idle_text(task, waits, now_ms)
+    if waits.postponed:
+        text += f"; signal {_listed(waits.postponed, 'and')} needs compatible code"
     if waits.refused:
         text += f"; refusing signal {_listed(waits.refused, 'and')}: too many are unread"
     return text
