@@ -2,8 +2,6 @@
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import partial
-from heapq import heappop, heappush
 from itertools import count, groupby
 from random import Random
 from typing import Any, NamedTuple
@@ -12,6 +10,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import PLAIN_TASK, WORKFLOW, batch_of
 from raftq_cluster.core.outcomes import TaskRow
 from tests.support.progress.store import HOUR_MS, QUEUE, Store
+from tests.support.progress.timeline import Timeline
 from tests.support.state_machine.task_table import change, claim, modify, target
 
 
@@ -43,7 +42,7 @@ class Pool:
         self._queues: tuple[str, ...] = ()
         self._loads: dict[str, Load] = {}
         self._numbers = count()
-        self._events: list[tuple[int, int, Callable[[], object]]] = []
+        self._timeline = Timeline(self.store)
         if "rate" in settings or "rate_per_group" in settings:
             self.every(250, lambda: None)  # no other event announces a rate token
 
@@ -57,19 +56,14 @@ class Pool:
 
     def every(self, ms: int, action: Callable[[], object]) -> None:
         action()
-        self._after(ms, partial(self.every, ms, action))
+        self._timeline.after(ms, self.every, ms, action)
 
     def run(self, ms: int) -> None:
         until_ms = self.store.now_ms + ms
         self._fill()
-        while self._events and self._events[0][0] < until_ms:
-            self.store.now_ms, _, action = heappop(self._events)
-            action()
+        while self._timeline.run_next(until_ms):
             self._fill()
         self.store.now_ms = until_ms
-
-    def _after(self, ms: int, action: Callable[[], object]) -> None:
-        heappush(self._events, (self.store.now_ms + ms, next(self._numbers), action))
 
     def _fill(self) -> None:
         if not (self._free and self._queues):
@@ -85,7 +79,7 @@ class Pool:
             self._free -= 1
             self.starts.update(self._loads[row.id] for row in rows)
             self.slot_ms[load] += run_ms
-            self._after(run_ms, partial(self._end_run, rows))
+            self._timeline.after(run_ms, self._end_run, rows)
 
     def _end_run(self, rows: Sequence[TaskRow]) -> None:
         self._free += 1
@@ -104,4 +98,4 @@ class Pool:
         begins_journal = load.is_workflow and row.claims == 1
         appends = [op.Append(row.id, 1, 0, b"1")] if begins_journal else []
         self.store.do(modify(changes=[release], appends=appends))
-        self._after(load.delay_ms, lambda: None)
+        self._timeline.after(load.delay_ms, lambda: None)

@@ -43,6 +43,10 @@ class Store:
         self.log.append(Entry(self.now_ms, operation, outcome))
         return outcome
 
+    def next_due_ms(self) -> int | None:
+        """Return when a node would next try the claims that wait, if it has a timer."""
+        return self._machine.next_due_ms()
+
     def restore(self) -> None:
         """Start a replica from a snapshot. It must return the same outcomes from now on."""
         self._replica = restore(self._machine.snapshot())
