@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench_table.earlier import run_alternately, unpacked
-from bench_table.programs import PROGRAMS, scaled
+from bench_table.programs import PROGRAMS, with_options
 from bench_table.rows import regressions, save, table
 from bench_table.running import BenchmarkFailedError, run
 
@@ -62,8 +62,12 @@ def main() -> int:
                 if given.name and name not in given.name:
                     continue
                 print(f"{name} …", file=sys.stderr, flush=True)
-                programs = [scaled(one, given.scale) for one in PROGRAMS if one.name == name]
-                if earlier is None:
+                programs = [
+                    with_options(program, given.scale, given.beside)
+                    for program in PROGRAMS
+                    if program.name == name
+                ]
+                if earlier is None or programs[0].takes_beside:
                     rows += [row for program in programs for row in run(program, given.runs)]
                 else:
                     found, lines = run_alternately(programs, given.runs, earlier)

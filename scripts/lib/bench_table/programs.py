@@ -25,13 +25,17 @@ class Program:
     is_long: bool = False  # then it is run once, whatever --runs says
     takes_scale: bool = False  # it has the option --scale
     is_portable: bool = False  # it uses only the public API, so --beside runs it with both versions
+    takes_beside: bool = False  # it has the option --beside, and compares the versions itself
 
 
-def scaled(program: Program, scale: float) -> Program:
-    """Return the program with the option ``--scale``, if it has one."""
-    if not program.takes_scale:
-        return program
-    return replace(program, arguments=(*program.arguments, "--scale", str(scale)))
+def with_options(program: Program, scale: float, beside: str | None) -> Program:
+    """Return the program with those of the options ``--scale`` and ``--beside`` that it has."""
+    arguments = program.arguments
+    if program.takes_scale:
+        arguments += ("--scale", str(scale))
+    if program.takes_beside and beside:
+        arguments += ("--beside", beside)
+    return replace(program, arguments=arguments)
 
 
 FILLING = "fill.py"
@@ -132,6 +136,7 @@ PROGRAMS = (
     Program("batches", "batch_jobs.py", takes_scale=True),
     Program("tenants", "tenants.py", takes_scale=True, is_portable=True),
     Program("progress", "progress.py", is_long=True, takes_scale=True, is_portable=True),
+    Program("claim-order", "claim_order.py", is_long=True, takes_scale=True, takes_beside=True),
     Program("updates", "workflow_updates.py", is_long=True, takes_scale=True, is_portable=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
