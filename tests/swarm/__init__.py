@@ -7,6 +7,7 @@ within a few dozen log entries.
 - ``generator``: draws steps from the declarations in ``core``.
 - ``binding``: fills in what depends on the state, such as versions, so that any step can be left out.
 - ``episode``: runs steps on a primary machine, and compares it with a replica that was restored or imported.
+- ``general_paths``: a further machine for that comparison, which takes no fast path.
 - ``disk``: keeps the replica's values on disk.
 - ``guarantees``: checks each operation against ``docs/guarantees.md``.
 - ``teams``, ``team_tokens``: check that no operation has an effect beyond its token's permissions and quotas.

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tests.swarm.episode import Episode
 from tests.swarm.generator import Generator
-from tests.swarm.steps import PartSize, Step, ViolationError, describe
+from tests.swarm.steps import Entry, PartSize, Restore, Step, ViolationError, describe
 
 
 class Failure(NamedTuple):
@@ -44,7 +44,21 @@ def run_seed(seed: int, episode: Episode | None = None) -> Failure | None:
     """Generate and run the episode of a seed. That of a negative seed has large values, which come in small parts."""
     episode = episode or Episode()
     first = [PartSize((2, 5, 20)[seed // 3 % 3])] if seed < 0 else []
-    return run_steps(chain(first, Generator(abs(seed), episode.primary).steps()), episode)
+    steps = Generator(abs(seed), episode.primary).steps()
+    if seed % 7 == 2:
+        steps = _restore_before_each_operation(steps)
+    return run_steps(chain(first, steps), episode)
+
+
+def _restore_before_each_operation(steps: Iterable[Step]) -> Iterator[Step]:
+    """Give each operation an entry of its own and a newly restored replica, which knows only what snapshots store."""
+    for step in steps:
+        if isinstance(step, Entry):
+            for position, operation in enumerate(chain(*step.segments)):
+                yield Restore()
+                yield Entry([[operation]], 0 if position else step.elapsed_ms, step.remote)
+        elif not isinstance(step, Restore):
+            yield step
 
 
 def shrink(failure: Failure) -> Failure:
