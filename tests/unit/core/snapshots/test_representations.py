@@ -1,0 +1,45 @@
+"""A restored machine stays equal to the original, although snapshots omit its flags and indexes."""
+
+import pytest
+from tests.support.state_machine.task_table import TaskTable, claim
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.restore import restore
+from raftq_cluster.core.transitions import log_time
+
+
+def assert_restored_machine_agrees(table: TaskTable, operation: op.Operation) -> None:
+    original = table.machine
+    restored = restore(original.snapshot())
+    entry = (original.index + 1, table.now_ms, 1, [[operation]])
+    assert restored.apply(*entry) == original.apply(*entry)
+    assert restored.digest() == original.digest()
+
+
+def test_restore_agrees_after_batch_has_used_up_sorting_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(log_time, "MAX_SORTED", 2)
+    table = TaskTable()
+    for _ in range(9):
+        table.insert("/q")
+    table.configure("/q", order="fifo", batch_size=2)
+    table.claim("/q", batch_queues=("/q",))
+    assert_restored_machine_agrees(table, claim("/q", batch_queues=("/q",)))
+
+
+def test_restore_agrees_when_throttled_group_without_tasks_wakes() -> None:
+    table = TaskTable()
+    table.configure("/q", rate_per_group="1/m")
+    for group in ("debtor", "b", "c", "d"):
+        table.insert("/q", group=group)
+    row = table.claim_one("/q")
+    table.pass_ms(1_000)
+    table.delete(row)
+    # Claims at the queue's rate forgive the debt, but leave its record.
+    table.configure("/q", rate_per_group="1/m", rate="1/s")
+    for _ in range(2):
+        table.claim_one("/q", lease_ms=600_000)
+        table.pass_ms(1_000)
+    table.now_ms += 60_000
+    assert_restored_machine_agrees(table, op.Tick())
