@@ -562,6 +562,21 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "recount differs",
         26,
     ),
+    "the place of a replacement depends on whether its queue has run queues": (
+        task_keys._takes_place,
+        "return not new.shared.after",
+        "is_alone = new.pos >= 0 and queue.groups is not None and queue.ready_in(new.shared.group) == 1\n"
+        "    return not is_alone and not new.shared.after",
+        "the general path",
+        109,
+    ),
+    "a queue counts as sorted when an entry may sort no more": (
+        Queue.sort_some,
+        "self.ready.sorted_count() == len(self.ready)",
+        "not count",
+        "a batch is out of turn",
+        14,
+    ),
     "a retry runs again": (
         idempotency.run_once,
         "> state.now_ms",
