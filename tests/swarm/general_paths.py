@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.completions import is_completion
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.state import State
@@ -26,7 +27,10 @@ def _claim(state: State, operation: Any) -> Outcome:
 def _modify(state: State, operation: Any) -> Outcome:
     """Add an empty ``More``, because the fast paths are for modifications without one."""
     modify = op.Modify(*operation)
-    return Machine.handlers[op.MODIFY](state, modify._replace(more=modify.more or op.More()))
+    # A completion has no fast path, and would take any ``More`` for a follow-up.
+    if not (modify.more or any(map(is_completion, modify.changes))):
+        modify = modify._replace(more=op.More())
+    return Machine.handlers[op.MODIFY](state, modify)
 
 
 class GeneralMachine(Machine):

@@ -564,9 +564,8 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "the place of a replacement depends on whether its queue has run queues": (
         task_keys._takes_place,
-        "return not new.shared.after",
-        "is_alone = new.pos >= 0 and queue.groups is not None and queue.ready_in(new.shared.group) == 1\n"
-        "    return not is_alone and not new.shared.after",
+        "return not",
+        "return (new.pos < 0 or queue.groups is None or queue.ready_in(new.shared.group) > 1) and not",
         "the general path",
         109,
     ),
