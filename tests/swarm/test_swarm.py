@@ -168,7 +168,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "- self.running()",
         "- self.running() + 1",
         "a claim ignores a limit",
-        64,
+        6,
     ),
     "a claim uses no rate token": (
         Queue.consume_token,
@@ -203,7 +203,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "limit = min(limit, _largest_batch(task))",
         "pass",
         "a batch is too large",
-        64,
+        7,
     ),
     "a batch takes no token of its group": (
         batches.lease_batch,
@@ -427,7 +427,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "queue.count_started(task, 1)",
         "queue.use_groups()",
         "recount differs: started workflows",
-        58,
+        13,
     ),
     "a replaced workflow ends at its next release": (
         cancellation.adjusted,
@@ -497,7 +497,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "and is_delayed",
         "and False",
         "without permission, a task changes",
-        3922,
+        4959,
     ),
     "a write to a doc set needs no permission for its lease": (
         authorization.doc_lease_refusal,
@@ -538,7 +538,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         Queue.apply_settings,
         " or self.max_running_per_group or effective",
         " or effective",
-        "a claim ignores a limit",
+        "the general path",
         167,
     ),
     "groups always take turns": (
@@ -574,7 +574,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.ready.sorted_count() == len(self.ready)",
         "not count",
         "a batch is out of turn",
-        14,
+        185,
     ),
     "a retry runs again": (
         idempotency.run_once,
