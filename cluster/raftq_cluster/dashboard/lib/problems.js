@@ -37,7 +37,7 @@ const item = (problem) => {
     <li>
       <span class="state ${mark}">${icon(mark)}</span>
       <p><b>${problem.what}</b>${extent(problem)}</p>
-      <p>${problem.why}${problem.before && `${/[.…]$/.test(problem.why) ? '' : '.'} ${problem.before}`}</p>
+      <p>${problem.why}${problem.releases && `${/[.…]$/.test(problem.why) ? '' : '.'} ${problem.releases}`}</p>
       ${problem.do && html`<p><b>Next step:</b> ${nextStep(problem)}</p>`}
       ${!location.pathname.endsWith(page) && html`<a class="button" href="${page}">${label}</a>`}
     </li>`
