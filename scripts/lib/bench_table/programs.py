@@ -96,7 +96,13 @@ PROGRAMS = (
     Program("backlog", "backlog.py", ("1000000", "1024"), is_long=True, takes_scale=True),
     *(
         Program("restart", "restart.py", flags, is_long=True, takes_scale=True, is_portable=True)
-        for flags in ((), ("--keep",), ("--backlog", "1000000"), ("--postgres",))
+        for flags in (
+            (),
+            ("--keep",),
+            ("--backlog", "200000"),
+            ("--backlog", "1000000"),
+            ("--postgres",),
+        )
     ),
     Program("functions", "many_functions.py", is_long=True, takes_scale=True, is_portable=True),
     Program(
