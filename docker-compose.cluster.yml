@@ -30,7 +30,7 @@ x-node: &node
   depends_on:
     secrets: {condition: service_completed_successfully}
   restart: unless-stopped
-  # A node gives its clients 10 s (RAFTQ_DRAIN) and then closes its log.
+  # A node gives its clients 10 s (RAFTQ_DRAIN), its log 10 s, and a last snapshot 10 s.
   stop_grace_period: 60s
   mem_limit: 2g
   cpus: 2.0

@@ -123,6 +123,7 @@ class Probe:
         self._watch_log(engine._disk)
         self._watch_replica(running.applier)
         self._watch_values(running._files.store.values)
+        self._watch_snapshots(running._compactor)
 
     def _watch_log(self, disk: Any) -> None:
         wal, written, raft = self.wal, self.written, self._raft
@@ -168,6 +169,20 @@ class Probe:
 
         raft.restored(self._life, replica.index, replica.members)
         replica.apply, replica.replace = watched_apply, watched_replace
+
+    def _watch_snapshots(self, compactor: Any) -> None:
+        """Count the snapshots that are begun to shorten a restart."""
+        counts = self.node.cluster.coverage.counts
+        take_snapshot = compactor._take_snapshot
+
+        async def counted() -> None:
+            if self.engine._stop_reason:
+                counts["snapshots at a stop"] += 1
+            elif compactor._is_replay_worth_saving() and not compactor._is_cheap():
+                counts["snapshots by replay time"] += 1
+            await take_snapshot()
+
+        compactor._take_snapshot = counted
 
     def _watch_values(self, files: Any) -> None:
         """Count what happens to value files, and report unreadable values, because a repair would hide such a bug."""

@@ -22,6 +22,7 @@ class Run:
     def __init__(self, seed: int, nodes: int = 3) -> None:
         self.simulation = Simulation(Options(seed, nodes, 1_000.0, faults=(), clients=()))
         self.cluster = self.simulation.cluster
+        self.cluster.cpu_step_s = 0.0
         self.nodes = list(self.cluster.nodes.values())
         self.written: list[str] = []  # the node of each acknowledged write
         self.failures: list[str] = []

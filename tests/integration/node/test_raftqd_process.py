@@ -342,7 +342,7 @@ def test_raftqd_honors_snapshot_bytes(tmp_path):
             for _ in range(20):
                 client.put("q", "x" * 20_000)
             if flags:
-                wait_for_log(node, "snapshot of entry")  # a node that stops gives its snapshot up
+                wait_for_log(node, "snapshot of entry")  # a stop would abort the snapshot
             node.stop()
         return max(int(path.name.partition("-")[0]) for path in (data / "snapshots").iterdir())
 

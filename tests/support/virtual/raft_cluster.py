@@ -115,6 +115,7 @@ class RaftCluster:
                 in_thread=run_soon,
                 clock=self._log_clock(node_id),
                 monotonic=self._steady.monotonic,
+                cpu_time=lambda: 0.0,  # so that a slow machine causes no snapshot
                 network=PeerNetwork(
                     (host, int(port)),
                     tls=self.tls.get(node_id),

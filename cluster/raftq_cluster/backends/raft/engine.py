@@ -524,6 +524,7 @@ class Engine:
         if applied >= commit or not self._can_apply():
             return False
         deadline = self._monotonic() + APPLY_S
+        began_cpu_s = self._applier.cpu_time()
         while applied < commit and not self._stop_reason:
             try:
                 term, command = self._disk.memory.entry(applied + 1)
@@ -539,6 +540,7 @@ class Engine:
             self._applied_term = term
             if applied < commit and (self._monotonic() > deadline or not self._can_apply()):
                 break
+        self._applier.cpu_s += self._applier.cpu_time() - began_cpu_s
         self.core.last_applied = applied
         self._config_log.forget_before(applied)
         return True

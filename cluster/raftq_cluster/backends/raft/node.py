@@ -181,6 +181,7 @@ class RaftNode:
         self.rpc = PeerRpc(self.engine)
 
     def _make_engine(self, env: NodeEnvironment) -> Engine:
+        self.applier.cpu_time = env.cpu_time
         environment = Environment(
             clock=env.clock,
             random=env.random,
@@ -364,7 +365,10 @@ class RaftNode:
         self._is_started = True
 
     async def close(self, drain_s: float = DRAIN_S) -> None:
-        """Wait up to ``drain_s`` for pending operations, fail the rest, and release all resources. Call it once."""
+        """Wait up to ``drain_s`` for pending operations, fail the rest, and release all resources. Call it once.
+
+        After a successful drain, a last snapshot may take another ``drain_s``.
+        """
         is_drained = await self.engine.drain(drain_s)
         self.engine.stop("the node has stopped" if is_drained else "the node had to stop")
         if self._timer is not None:
@@ -380,11 +384,14 @@ class RaftNode:
         await self.digests.close()
         await self._receiver.close()
         self._sender.close()
+        # Disconnect first, so that no peer waits for this node during its last snapshot.
+        await self._network.stop()
+        if is_drained:  # after a fatal error, the state cannot be trusted
+            await self._compactor.take_last_snapshot(drain_s)
         await self._compactor.close()
         await self._log_reader.close()
         await self._spiller.close()
         await self.value_reader.close()
-        await self._network.stop()
         await self._rollback_detector.close()
         self._runner.close()
         await self._in_thread(self._files.store.close)

@@ -55,6 +55,7 @@ class NodeEnvironment:
     max_clock_skew_ms: int = MAX_SKEW_MS
     random: Random = field(default_factory=_random)
     monotonic: Callable[[], float] = time.monotonic
+    cpu_time: Callable[[], float] = time.thread_time  # of the event loop, in seconds
     freezes: FreezeDetector = field(default_factory=FreezeDetector)  # its creator starts it
     timing: Timing = field(default_factory=Timing)  # of elections and heartbeats
     network: Network = field(default_factory=NullNetwork)

@@ -5,6 +5,7 @@ import errno
 import gc
 import sys
 import weakref
+from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -46,7 +47,7 @@ BOUNDS = CompactionLimits(min_bytes_between=10_000, entries_kept=5, bytes_kept=8
 class Log:
     """A store with a replica, applied manually to its end; all of it is on disk."""
 
-    def __init__(self, disk, *, bounds=BOUNDS, segment_bytes=8_192):
+    def __init__(self, disk, *, bounds=BOUNDS, segment_bytes=8_192, slice_s=0.0):
         self.disk = disk
         self.failures = []
         self.needed = None
@@ -54,6 +55,7 @@ class Log:
         self.store = Store.open(disk, DIRECTORY, b"n1", segment_bytes=segment_bytes)
         recovered = recover(self.store, ME)
         self.applier = recovered.applier
+        self.applier.cpu_time = count(0.0, slice_s).__next__
         self.upkeep = Compactor(
             self.store,
             self.applier,
@@ -156,18 +158,84 @@ async def test_snapshot_of_long_log_waits_until_start_has_replayed_it():
     await node.backend.stop()
 
 
-@pytest.mark.parametrize("per_operation", [1, 10])
-async def test_snapshot_is_due_after_many_small_operations(per_operation, monkeypatch):
-    monkeypatch.setattr(
-        "raftq_cluster.backends.raft.snapshots.compaction.MIN_OPERATIONS_BETWEEN", 20
-    )
+async def is_due_after(log, cpu_s):
+    """Apply an entry that takes this long, and return whether a snapshot follows."""
+    before = log.snapshots()
+    log.add(0)
+    log.applier.cpu_s += cpu_s
+    log.upkeep.consider()
+    await log.upkeep_done()
+    return log.snapshots() != before
+
+
+@pytest.mark.parametrize(("write_s", "due_s"), [(0, 1), (3, 12)])
+async def test_snapshot_is_due_when_the_log_replays_slowly(write_s, due_s):
+    log = Log(VirtualDisk(), slice_s=write_s)  # the state fits into one slice
+    await log.snapshot()
+    for _ in range(2):
+        assert not await is_due_after(log, due_s - 0.25)
+        assert await is_due_after(log, 0.25)
+
+
+@pytest.mark.parametrize("source", ["disk", "leader"])
+async def test_snapshot_time_is_estimated_from_the_size_of_a_loaded_one(source, monkeypatch):
     log = Log(VirtualDisk())
-    for first in range(0, 40, per_operation):
-        inserts = [op.Insert("/q", f"t{first + number}") for number in range(per_operation)]
-        log.do(op.Modify(op.MODIFY, (), "w", inserts, (), (), ()))
-        await early(log, 0, 1 << 40)
-        tasks_in_snapshot = log.upkeep._last_index * per_operation
-        assert tasks_in_snapshot == (first + per_operation) // 20 * 20
+    await log.snapshot()
+    monkeypatch.setattr(compaction, "WRITE_BYTES_PER_S", log.upkeep.last_bytes)
+    if source == "disk":
+        log.disk.kill()
+        log = Log(log.disk)
+    else:
+        log.applier.cpu_s += 100
+        log.upkeep.note_installed(log.applier.index, log.upkeep.last_bytes)
+    assert not await is_due_after(log, 3)
+    assert await is_due_after(log, 2)
+
+
+@pytest.mark.parametrize(
+    ("write_s", "replay_s", "is_taken"),
+    [(0, 0.4, False), (0, 0.6, True), (3, 3.4, False), (3, 3.6, True), (61, 200, False)],
+)
+async def test_take_last_snapshot_only_if_it_saves_time(write_s, replay_s, is_taken):
+    log = Log(VirtualDisk(), slice_s=write_s)
+    await log.snapshot()
+    before = log.snapshots()
+    assert not await is_due_after(log, replay_s)
+    await log.upkeep.take_last_snapshot(60)
+    assert (log.snapshots() != before) == is_taken
+
+
+@pytest.mark.parametrize(("later_s", "index"), [(0.1, 1), (0.9, 2)])
+async def test_take_last_snapshot_finishes_a_running_one_first(later_s, index):
+    log = Log(VirtualDisk())
+    log.add()
+    log.applier.cpu_s += 1
+    log.upkeep.consider()
+    await asyncio.sleep(0)  # it begins
+    log.add()
+    log.applier.cpu_s += later_s
+    await log.upkeep.take_last_snapshot(60)
+    assert log.snapshots() == [f"{index:020d}-{1:020d}.snap"]
+
+
+async def test_take_last_snapshot_gives_up_after_the_timeout(caplog, monkeypatch):
+    monkeypatch.setattr(compaction, "SLICE_RECORDS", 1)
+    log = Log(VirtualDisk())
+    await log.snapshot()
+    before = log.snapshots()
+    assert not await is_due_after(log, 0.9)
+    await log.upkeep.take_last_snapshot(1e-9)
+    await log.upkeep.close()
+    assert log.snapshots() == before
+    assert "stopping without a snapshot: writing it takes more than" in caplog.text
+
+
+async def test_take_last_snapshot_logs_a_disk_error(caplog):
+    log = Log(VirtualDisk())
+    assert not await is_due_after(log, 0.9)
+    log.disk.faults.append(Fault("write", errno.EIO, name=".snap", times=1))
+    await log.upkeep.take_last_snapshot(60)
+    assert "stopping without a snapshot" in caplog.text
 
 
 @pytest.fixture
@@ -197,6 +265,12 @@ async def test_cheap_snapshot_waits_in_proportion_to_the_current_state(cheap_log
     assert await operations_until_snapshot(cheap_log) <= while_empty
     cheap_log.do(*[put(f"t{number}", value=b"") for number in range(100)])
     assert 320 <= await operations_until_snapshot(cheap_log) < 400
+
+
+async def test_cheap_snapshot_counts_an_operation_for_each_task(cheap_log):
+    inserts = [op.Insert("/q", f"t{number}") for number in range(10)]
+    cheap_log.do(op.Modify(op.MODIFY, (), "w", inserts, (), (), ()))
+    assert cheap_log.applier.operations == 10
 
 
 async def test_cheap_snapshot_keeps_the_log_for_a_member_that_is_away(cheap_log):

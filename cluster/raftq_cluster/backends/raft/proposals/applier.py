@@ -9,6 +9,7 @@ A digest is something else: a hash of the whole state, computed only on request.
 """
 
 import logging
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
@@ -71,6 +72,8 @@ class Applier:
         self.members = members
         # Applied by this process; one that changes several tasks counts for each.
         self.operations = 0
+        self.cpu_s = 0.0  # the CPU time of applying them, which the engine measures
+        self.cpu_time: Callable[[], float] = time.thread_time  # the node sets its own clock
         self.poison: PoisonEntryError | None = None  # once set, ``machine`` is half changed
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index

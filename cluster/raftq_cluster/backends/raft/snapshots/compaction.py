@@ -2,8 +2,8 @@
 
 A snapshot is due when the log has grown long, the state has shrunk, value files can be freed, or the disk is nearly
 full, and also when it is cheap compared with the replay that it saves. The event loop writes the state in slices and
-serves requests between them; another thread syncs the file. A stopping node takes no snapshot, because it starts in the
-same way as after a crash.
+serves requests between them; another thread syncs the file. A stopping node takes a last snapshot if that shortens its
+downtime. It still starts in the same way as after a crash.
 
 The compactor also estimates the size of the next snapshot, so that new tasks leave space for it on the disk.
 """
@@ -13,6 +13,7 @@ import logging
 import sys
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -35,11 +36,15 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # For the same reason, no more entries than this are kept for a lagging follower.
 MAX_ENTRIES_LAGGING: Final = 500_000
-# Small operations replay slowly for their size. So a snapshot is also due after this many, which replay in a few
-# seconds, and after one for every so many bytes of the last snapshot, which take about as long as loading that.
-# With a fifth as many, snapshots took a third of the CPU time for a backlog of jobs (``scripts/bench job-writes``).
-MIN_OPERATIONS_BETWEEN: Final = 250_000
-SNAPSHOT_BYTES_PER_OPERATION: Final = 200
+# Small operations replay slowly for their size. So a snapshot is also due when the entries since the last one took this
+# long to apply, and this multiple of the time for writing that one (``scripts/bench restart``). Both are CPU time, so
+# that a busy or suspended machine does not change the number of snapshots.
+REPLAY_S: Final = 1.0
+REPLAY_RATIO: Final = 4
+# For estimating that time if this process has not written the last snapshot itself.
+WRITE_BYTES_PER_S: Final = 100 << 20
+# A stopping node takes a snapshot if writing it is this much quicker than the replay that it saves.
+MIN_SAVED_S: Final = 0.5
 # A small state need not wait that long. Its snapshot is cheap after this many operations, plus some for each task, each
 # idempotency key and their bytes in memory. It then takes a few percent of their CPU time (``scripts/bench restart``).
 MIN_CHEAP_OPERATIONS: Final = 10_000
@@ -130,6 +135,8 @@ class Compactor:
         # The last snapshot, taken here or received from the leader.
         self._last_index = applier.index
         self._last_operations = applier.operations
+        self._last_cpu_s = applier.cpu_s
+        self._last_write_s = last_bytes / WRITE_BYTES_PER_S  # the CPU time for writing it
         self._last_bytes = last_bytes  # the size of its file
         self._last_value_bytes = self._value_bytes()  # the bytes of task values that it holds
         self._last_estimate_bytes = sys.maxsize  # its ``_transfer_bytes``; unknown after a restart
@@ -239,8 +246,7 @@ class Compactor:
     async def pause(self) -> None:
         """Take no snapshot until ``resume``. A running snapshot is aborted at its next slice."""
         self._is_paused = True
-        if self._task is not None:
-            await asyncio.wait([self._task])
+        await self._wait_for_task()
 
     def resume(self) -> None:
         """Allow snapshots again."""
@@ -251,7 +257,32 @@ class Compactor:
         self._record_snapshot(index, size, self._value_bytes())
         self._last_estimate_bytes = self._transfer_bytes()
         self._last_operations = self._applier.operations
+        self._last_cpu_s = self._applier.cpu_s
+        self._last_write_s = size / WRITE_BYTES_PER_S
         self._trim_log(index)
+
+    async def take_last_snapshot(self, timeout_s: float) -> None:
+        """Take a snapshot if that shortens the downtime of a node whose engine has stopped.
+
+        Returns after ``timeout_s`` at the latest; ``close`` then aborts the snapshot. A failure is only logged, because
+        the log still has all entries.
+        """
+        self._fail = partial(_log.warning, "stopping without a snapshot: %s")
+        try:
+            async with asyncio.timeout(timeout_s):
+                if self._is_last_snapshot_useful(timeout_s):
+                    await self._wait_for_task()  # a running snapshot may cover enough of the log
+                if self._is_last_snapshot_useful(timeout_s):
+                    _log.info("taking a snapshot, so that the next start is quicker")
+                    self.request_snapshot()
+                    self.consider()
+                    await self._wait_for_task()
+        except TimeoutError:
+            self._fail(f"writing it takes more than {timeout_s:g} s")
+
+    async def _wait_for_task(self) -> None:
+        if self._task is not None:
+            await asyncio.wait([self._task])
 
     async def close(self) -> None:
         """Abort a running snapshot at its next slice, and wait for that. Idempotent."""
@@ -264,7 +295,7 @@ class Compactor:
     def _is_due(self) -> bool:
         is_new = self._applier.index > self._last_index
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
-        is_wanted = is_wanted or self._is_cheap()
+        is_wanted = is_wanted or self._is_replay_worth_saving()
         # Emptying sparse files changes no entry, so the snapshot of the same entry is then written again.
         is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
         is_due = is_due or (self._awaited is not None and not self._awaited.done())
@@ -275,22 +306,35 @@ class Compactor:
         return self._is_closing or self._is_paused
 
     def _is_log_long(self) -> bool:
-        """Return whether the log since the last snapshot has too many entries or operations, or has outgrown that snapshot."""
+        """Return whether the log since the last snapshot has too many entries, or has outgrown that snapshot."""
         if self.is_replaying:
             return False
         for_stored = min(self._applier.machine.stored_bytes, MAX_LOG_RATIO * self._last_bytes)
         bound = max(self._limits.min_bytes_between, self._last_bytes, for_stored)
-        operations = max(MIN_OPERATIONS_BETWEEN, self._last_bytes // SNAPSHOT_BYTES_PER_OPERATION)
         return (
             self._applier.index - self._last_index >= MAX_ENTRIES_BETWEEN
-            or self._applier.operations - self._last_operations >= operations
             or self._log_bytes() >= bound
         )
+
+    def _replay_s(self) -> float:
+        """Return about how much CPU time a restart would need to replay the log."""
+        return self._applier.cpu_s - self._last_cpu_s
+
+    def _is_replay_worth_saving(self) -> bool:
+        """Return whether the log takes long to replay, or a snapshot is cheap."""
+        if self.is_replaying:
+            return False
+        is_slow = self._replay_s() >= max(REPLAY_S, REPLAY_RATIO * self._last_write_s)
+        return is_slow or self._is_cheap()
+
+    def _is_last_snapshot_useful(self, timeout_s: float) -> bool:
+        """Return whether a snapshot can be written in time, and more quickly than the log can be replayed."""
+        return self._last_write_s < min(timeout_s, self._replay_s() - MIN_SAVED_S)
 
     def _is_cheap(self) -> bool:
         """Return whether a snapshot costs little, compared with the operations since the last one."""
         spare = self._applier.operations - self._last_operations - MIN_CHEAP_OPERATIONS
-        if spare < 0 or self.is_replaying:
+        if spare < 0:
             return False
         tasks, _, keys, key_bytes = self._applier.machine.usage()
         size_bytes = self._value_bytes() + key_bytes + self._applier.machine.overhead_bytes()
@@ -396,10 +440,13 @@ class Compactor:
         applier = self._applier
         if applier.poison is not None:  # a restart would load the half changed state, and diverge
             return
-        started_s, awaited, is_cheap = _now_s(), self._awaited, self._is_cheap()
+        started_s = _now_s()
+        awaited = self._awaited
+        is_frequent = self._is_replay_worth_saving()
         index, term = applier.index, self._wal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
-        transfer_bytes, operations = self._transfer_bytes(), applier.operations
+        transfer_bytes = self._transfer_bytes()
+        operations, cpu_s = applier.operations, applier.cpu_s
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
         usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
@@ -419,12 +466,13 @@ class Compactor:
             self.failure.clear()
             self._store.inventory.end_snapshot(usage)
             self._record_snapshot(index, writer.size, value_bytes)
-            self._last_estimate_bytes, self._last_operations = transfer_bytes, operations
+            self._last_estimate_bytes = transfer_bytes
+            self._last_operations, self._last_cpu_s = operations, cpu_s
             if estimated_bytes >= MIN_CALIBRATION_BYTES:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
             _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size, seconds)
-            self._trim_log(index, is_cheap=is_cheap)
+            self._trim_log(index, is_frequent=is_frequent)
             await self._in_thread(self._store.snapshots.prune)
             if awaited is not None and not awaited.done():
                 awaited.set_result(usage)
@@ -434,10 +482,13 @@ class Compactor:
     ) -> bool:
         """Write all slices and finish the file. Return False if ``pause`` or ``close`` has aborted the snapshot."""
         synced_bytes = 0
+        write_s = 0.0  # without the requests that are served between the slices
+        resumed_s = self._applier.cpu_time()
         for slice_ in records:
             usage.add(references.in_records(slice_))
             for chunk in pack_chunks(slice_, encode_chunk):
                 writer.write(chunk)
+            write_s += self._applier.cpu_time() - resumed_s
             if self._is_suspended:
                 writer.abort()
                 return False
@@ -445,6 +496,8 @@ class Compactor:
                 synced_bytes = writer.size
                 await self._in_thread(writer.sync)
             await asyncio.sleep(0)
+            resumed_s = self._applier.cpu_time()
+        self._last_write_s = write_s
         writer.value_bytes = usage.value_bytes
         await self._applier.flush_history()
         await self._in_thread(writer.finish)
@@ -460,10 +513,10 @@ class Compactor:
         self._last_bytes = size
         self._last_value_bytes = value_bytes
 
-    def _trim_log(self, index: int, lowest: int = 0, *, is_cheap: bool = False) -> None:
+    def _trim_log(self, index: int, lowest: int = 0, *, is_frequent: bool = False) -> None:
         """Delete the entries up to ``index``, except the newest and those that lagging followers need, from ``lowest`` on."""
         wal, limits = self._wal, self._limits
-        if is_cheap:  # These are frequent, and only the leader knows whether a member is away.
+        if is_frequent:  # The next leader may need the entries for a member that is away.
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)
         if self._is_segment_needed_back(index):
             lowest = max(lowest, (wal.oldest_segment_end() or 0) + 1)
