@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgpack
+import msgspec
 
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -35,8 +36,7 @@ def decode_chunk(data: bytes) -> list[Record]:
 
 def encode_local_chunk(records: Sequence[Record]) -> bytes:
     """Pack records that may have references. Thread-safe."""
-    packed: bytes = msgpack.packb(records, use_bin_type=True, default=_pack_reference)
-    return packed
+    return msgspec.msgpack.encode(records, enc_hook=_pack_reference)
 
 
 def decode_local_chunk(data: bytes) -> list[Record]:
@@ -50,7 +50,7 @@ def decode_local_chunk(data: bytes) -> list[Record]:
 
 def _pack_reference(stored: Stored) -> Any:
     data = stored.packed.to_bytes(_REFERENCE_BYTES, "little") + stored.start
-    return tuple.__new__(msgpack.ExtType, (_REFERENCE, data))  # without its slow checks
+    return msgspec.msgpack.Ext(_REFERENCE, data)
 
 
 def _unpack_reference(code: int, data: bytes) -> Stored:

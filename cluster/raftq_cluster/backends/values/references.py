@@ -57,7 +57,17 @@ def replace_in_result(result: Any, replace: Replace) -> Any:
 
 def in_records(records: Iterable[Record]) -> list[Reference]:
     """Return the references in the records of tasks and chunks, in order."""
-    return [reference for record in records for reference in references_in(record)]
+    found: list[Reference] = []
+    for record in records:
+        if record[0] in TASK_KINDS:
+            # Most tasks have no reference, and this test is faster than the call (``scripts/bench restart``).
+            row = record[-1]
+            has_optional = len(row) > OPTIONAL_POSITION
+            if type(row[_VALUE]) is Stored or (has_optional and Stored in map(type, row[-1])):
+                found += references_of_task(row)
+        else:
+            found += references_in(record)
+    return found
 
 
 def replace_in_records(records: Iterable[Record], replace: Replace) -> list[Record]:

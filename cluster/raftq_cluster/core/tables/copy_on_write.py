@@ -45,7 +45,8 @@ class CopyOnWrite:
             saved: Saved_co = self._saved.pop(item)
             return saved
         # Raising the item's epoch ends the copying for older snapshots too, so they get their copies first.
-        save_before_change(self.older, item)
+        if self.older is not None:
+            save_before_change(self.older, item)
         item.epoch = self.epoch
         return item.saved()
 

@@ -156,5 +156,5 @@ class RateLimits:
 
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""
-        buckets = list(self._buckets.items())
+        buckets = self._buckets.copied_items()
         return ((name, empty_at_us, full_ms) for name, (full_ms, empty_at_us) in buckets)

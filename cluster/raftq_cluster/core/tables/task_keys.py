@@ -7,7 +7,7 @@ one is the *latest* use; the others have the field ``replaced``. ``handlers/task
 from operator import attrgetter
 from typing import Any
 
-from raftq_cluster.core.field_types import OptionalFields, key_of, schedule_of
+from raftq_cluster.core.field_types import is_replaced, key_of, schedule_of, scoped_key_of
 from raftq_cluster.core.tables.queue import Task
 
 
@@ -47,8 +47,7 @@ class TaskKeys:
 
     def conflicts(self, optional: tuple[Any, ...]) -> bool:
         """Return whether a task with these ``OptionalFields`` would be a second latest use of its key."""
-        fields = OptionalFields(*optional)
-        return not fields.replaced and (fields.key_queue, fields.key) in self.latest_by_key
+        return scoped_key_of(optional) in self.latest_by_key and not is_replaced(optional)
 
     def add(self, task: Task) -> None:
         """Index a task by its current fields and queue. A task without a key or a schedule is ignored."""
@@ -56,9 +55,8 @@ class TaskKeys:
             self.runs_by_schedule.setdefault(schedule, {})[task.id] = task
         if not key_of(task.shared.optional):
             return
-        fields = OptionalFields(*task.shared.optional)
-        scoped = (fields.key_queue, fields.key)
-        if not fields.replaced:
+        scoped = scoped_key_of(task.shared.optional)
+        if not is_replaced(task.shared.optional):
             self.latest_by_key[scoped] = task
         elif not task.has_ended():
             self.running_by_key.setdefault(scoped, {})[task.id] = task
@@ -71,8 +69,7 @@ class TaskKeys:
                 del self.runs_by_schedule[schedule]
         if not key_of(task.shared.optional):
             return
-        fields = OptionalFields(*task.shared.optional)
-        scoped = (fields.key_queue, fields.key)
+        scoped = scoped_key_of(task.shared.optional)
         if self.latest_by_key.get(scoped) is task:
             del self.latest_by_key[scoped]
         elif scoped in self.running_by_key:

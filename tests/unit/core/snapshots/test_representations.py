@@ -4,7 +4,10 @@ import pytest
 from tests.support.state_machine.task_table import TaskTable, claim
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import JOB, OptionalTuple, with_fields
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.restore import restore
+from raftq_cluster.core.tables.queue import make_task
 from raftq_cluster.core.transitions import log_time
 
 
@@ -43,3 +46,27 @@ def test_restore_agrees_when_throttled_group_without_tasks_wakes() -> None:
         table.pass_ms(1_000)
     table.now_ms += 60_000
     assert_restored_machine_agrees(table, op.Tick())
+
+
+@pytest.mark.parametrize("order", ["random", "fifo", "priority", "strict"])
+def test_restore_agrees_on_backlog_with_groups_and_priorities(order: str) -> None:
+    table = TaskTable()
+    table.configure("/q", order=order)
+    for number in range(30):
+        table.insert("/q", group=("", "a", "b")[number % 3], priority=number % 4)
+    table.delete(table.claim_one("/q"))
+    assert_restored_machine_agrees(table, claim("/q", limit=20))
+
+
+@pytest.mark.parametrize("optional", [(), with_fields((), keep_ms=9)])
+def test_task_saved_has_the_fields_of_its_row(optional: OptionalTuple) -> None:
+    table = TaskTable()
+    table.insert("/q")
+    row = TaskRow(
+        id="id", version=2, queue="/q", at=3, value=b"value", encoding=op.JSON, claimant="worker", claims=4,
+        attempt=5, priority=6, err="error", created=7, modified=8, serial=9, origin="/origin", expired_leases=10,
+        after="a b", group="group", kind=JOB, optional=optional,
+    )  # fmt: skip
+    task = make_task(row, table.machine.queues["/q"], seq=11, epoch=0)
+    assert task.row() == row
+    assert task.saved() == (11, row.stored())

@@ -1,8 +1,13 @@
-"""What a listing reads of a queue with groups."""
+"""What listings and snapshots read of a queue with groups."""
 
+from collections.abc import Callable, Iterable
+from unittest.mock import patch
+
+import pytest
 from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_lists import ReadyTasks
 
 
 def test_watcher_gets_the_task_that_leaves_a_group_before_it_is_viewed() -> None:
@@ -14,3 +19,95 @@ def test_watcher_gets_the_task_that_leaves_a_group_before_it_is_viewed() -> None
     table.claim_one("/a")
     (view,) = queue.use_groups().views("acme")
     assert sorted(task.id for task in [*view, *added] if task) == ["a", "b"]
+
+
+def table_with_groups() -> TaskTable:
+    """Return a queue in which "y" and "x" are throttled, and "c", "b" and "a" are next, with unsorted tasks."""
+    table = TaskTable()
+    table.configure("/q", order="priority", rate_per_group="1/m")
+    for group in "yxcba":
+        for number in range(2):
+            table.insert("/q", f"{group}{number}", group=group)
+    for _ in range(2):
+        table.claim_one("/q")
+    table.configure("/q", order="fifo", rate_per_group="1/m")
+    return table
+
+
+def recreate_group(table: TaskTable) -> None:
+    for id_ in ("a0", "a1"):
+        table.delete(table.task(id_))
+    table.insert("/q", group="a")
+
+
+CHANGES: dict[str, Callable[[TaskTable], object]] = {
+    "insert": lambda table: table.insert("/q", group="a"),
+    "new group": lambda table: table.insert("/q", group="new"),
+    "recreated group": recreate_group,
+    "emptied throttled group": lambda table: table.delete(table.task("x1")),
+    "claims": lambda table: table.claim("/q", limit=3),
+    "new rate tokens": lambda table: table.pass_ms(60_000),
+    "new order": lambda table: table.configure("/q", order="random"),
+}
+
+
+def test_marked_view_has_scheduled_groups_by_turn_and_then_others_by_name() -> None:
+    table = table_with_groups()
+    view = table.machine.queues["/q"].ready.marked_view()
+    assert [task.id for task in view if task] == ["c0", "c1", "b0", "b1", "a0", "a1", "x1", "y1"]
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("read_count", [0, 2])
+def test_marked_view_ignores_later_changes(change: str, read_count: int) -> None:
+    table = table_with_groups()
+    ready = table.machine.queues["/q"].ready
+    complete = ready.marked_view()
+    view = iter(ready.marked_view())
+    expected = list(complete)
+    del complete
+    start = [next(view) for _ in range(read_count)]
+    CHANGES[change](table)
+    assert [*start, *view] == expected
+
+
+def test_marked_view_ignores_later_claims_from_sorted_groups() -> None:
+    table = TaskTable()
+    for group in "ab":
+        table.insert("/q", group, group=group)
+    view = table.machine.queues["/q"].ready.marked_view()
+    table.claim("/q", limit=2)
+    assert [task.id for task in view if task] == ["a", "b"]
+
+
+def test_marked_view_reads_one_group_at_a_time() -> None:
+    table = table_with_groups()
+    ready = table.machine.queues["/q"].ready
+    original = ReadyTasks.marked_view
+    with patch.object(ReadyTasks, "marked_view", autospec=True, side_effect=original) as read:
+        next(iter(ready.marked_view()))
+    assert read.call_count == 1
+
+
+@pytest.mark.parametrize("change", ["charge", "new rate token", "set_mark"])
+def test_saved_shares_ignores_later_changes(change: str) -> None:
+    table = table_with_groups()
+    table.pass_ms(1_000)
+    table.delete(table.task("y0"))
+    groups = table.machine.queues["/q"].use_groups()
+
+    def marks() -> Iterable[tuple[str, int, int]]:
+        saved = groups.saved_shares()
+        assert saved is not None
+        return saved.marks
+
+    expected = list(marks())
+    view = marks()
+    if change == "charge":
+        table.delete(table.task("x0"))
+    elif change == "new rate token":
+        groups.set_throttled("x", False)
+    else:
+        groups.set_mark("a", 7)
+    assert list(marks()) != expected
+    assert list(view) == expected
