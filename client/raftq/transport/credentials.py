@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.errors import InvalidRequest
-from raftq.wire.tokens import MAX_SECRET_CHARS
+from raftq.wire.tokens import MAX_SECRET_CHARS, PREFIX
 
 TOKEN_VARIABLE: Final = "RAFTQ_TOKEN"  # noqa: S105 - the name of a variable
 TOKEN_FILE_VARIABLE: Final = "RAFTQ_TOKEN_FILE"  # noqa: S105 - the name of a variable
@@ -76,6 +76,9 @@ def secret_of(credentials: Credentials) -> str:
         try:
             secret = Path(credentials.token_file).read_text(encoding="utf-8").strip()
         except (OSError, UnicodeDecodeError) as error:
+            if str(credentials.token_file).startswith(PREFIX):
+                message = "the token file cannot be read, and its name looks like a token"
+                raise InvalidRequest(message) from None
             why = getattr(error, "strerror", None) or "it is not UTF-8 text"
             raise InvalidRequest(f"the token file {credentials.token_file}: {why}") from None
         if not secret:

@@ -1,7 +1,7 @@
 """Parse node URLs: ``raftq://HOST:PORT[,HOST:PORT…]``, ``http://HOST:PORT[,…]``, and ``raftqs`` or ``https`` for TLS.
 
 A token's secret can be before the first host: ``raftqs://SECRET@HOST``. It is removed before anything else reads the
-URL, so that no error can show it.
+URL, so that no error can show it. A malformed URL is never quoted, because any part of it could be a secret.
 """
 
 import os
@@ -18,8 +18,6 @@ _DEFAULT_PORTS: Final = {"raftq": 7979, "raftqs": 7979, "http": 7677, "https": 7
 # "node1" or "[::1]", with an optional port: "node1:7979".
 _HOST_PORT: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:\[\]]+))(?::(?P<port>[^:]*))?")
 _SECRET: Final = re.compile(r"(?<=://)([^@/,]*)@")
-# All that could be a token, for error messages to hide: in "raftqs://a,b@c" the token may be "b" or "a,b".
-_ANY_SECRET: Final = re.compile(r"(^|://)(?:(?!://).)*@", re.DOTALL)
 
 
 class Address(NamedTuple):
@@ -68,35 +66,33 @@ def parse_urls(text: str) -> list[Address]:
         head, separator, rest = part.strip().partition("://")
         if separator:
             scheme = head
-        address = _parse_address(scheme, (rest if separator else head).rstrip("/"), text)
+        address = _parse_address(scheme, (rest if separator else head).rstrip("/"))
         if address not in addresses:
             addresses.append(address)
     if len({address.scheme for address in addresses}) > 1:
-        raise _invalid_url(text, "all addresses must have the same scheme")
+        raise _invalid_url("all addresses must have the same scheme")
     if len(addresses) > MAX_ADDRESSES:
-        raise _invalid_url(text, f"more than {MAX_ADDRESSES} addresses")
+        raise _invalid_url(f"more than {MAX_ADDRESSES} addresses")
     return addresses
 
 
-def _parse_address(scheme: str, host_port: str, text: str) -> Address:
+def _parse_address(scheme: str, host_port: str) -> Address:
     if scheme not in _DEFAULT_PORTS:
-        raise _invalid_url(text, "it must begin with raftq://, raftqs://, http:// or https://")
-    # Check the whole text, because the error about an earlier address could quote a part of a misplaced token.
-    if "@" in text:
-        raise _invalid_url(text, "a token goes before the first host, and an address is HOST:PORT")
+        raise _invalid_url("it must begin with raftq://, raftqs://, http:// or https://")
+    if "@" in host_port:
+        raise _invalid_url("a token goes before the first host, and an address is HOST:PORT")
     if "/" in host_port:
-        raise _invalid_url(text, "an address is HOST:PORT, without a path")
+        raise _invalid_url("an address is HOST:PORT, without a path")
     match = _HOST_PORT.fullmatch(host_port)
     host, port = (match["ipv6"] or match["host"], match["port"]) if match else ("", "")
     if not host or any(char in " ?#" or not char.isprintable() for char in host):
-        raise _invalid_url(text, "an address is HOST:PORT")
+        raise _invalid_url("an address is HOST:PORT")
     if not port:
         return Address(scheme, host, _DEFAULT_PORTS[scheme])
     if not (port.isascii() and port.isdigit() and 0 < int(port) < 2**16):
-        raise _invalid_url(text, f"{port!r} is not a valid port")
+        raise _invalid_url("what follows HOST: is not a valid port")
     return Address(scheme, host, int(port))
 
 
-def _invalid_url(text: str, reason: str) -> InvalidRequest:
-    redacted = _ANY_SECRET.sub(r"\1***@", text)
-    return InvalidRequest(f"{redacted!r} is not a raftq URL: {reason}")
+def _invalid_url(reason: str) -> InvalidRequest:
+    return InvalidRequest(f"the raftq URL is not valid: {reason}")

@@ -26,7 +26,7 @@ export class Endpoint {
 
   constructor(url: string, tls: ClientOptions["tls"]) {
     // The message omits the URL, which may contain a secret.
-    if (!/^https?:\/\/[^@?#]+$/.test(url))
+    if (!/^https?:\/\/[^@?#]+$/.test(url) || !URL.canParse(url))
       throw new TypeError(
         "a node's URL must be like http://HOST:7677 or https://HOST:7677; raftq:// is only for Python",
       );

@@ -193,7 +193,7 @@ export function securityTests(): void {
   });
 
   test("Client refuses a URL that it cannot use, without quoting it", () => {
-    for (const url of ["raftq://host:7979", "https://secret@host", "host:7677", ""]) {
+    for (const url of ["raftq://host:7979", "https://secret@host", "https://user:secret", "host:7677", ""]) {
       assert.throws(() => new Client(url), {
         message: /^a node's URL must be like \S+ or \S+; raftq:\/\/ is only for Python$/,
       });

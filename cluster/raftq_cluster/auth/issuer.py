@@ -82,6 +82,10 @@ class IssuerEntry(msgspec.Struct, forbid_unknown_fields=True):
     token_file: str = ""
     grant: list[GrantEntry] = []
 
+    def __post_init__(self) -> None:
+        if "@" in self.url:  # logs, warnings and the sign-in page show the URL
+            raise ValueError("an issuer's url cannot have a user or password")
+
     @property
     def audiences(self) -> list[str]:
         """The audiences of which a token must name one. The ID tokens of the dashboard name its ``client_id``."""

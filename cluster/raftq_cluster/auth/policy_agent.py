@@ -12,9 +12,11 @@ Source: https://www.openpolicyagent.org/docs/rest-api; ``pkg/authz`` of https://
 
 import asyncio
 import time
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote_to_bytes
 
 import aiohttp
 import msgspec
@@ -54,14 +56,21 @@ class PolicyAgent:
     """A client for one Open Policy Agent, with a cache of its decisions.
 
     Args:
-        url: the agent's URL, without a path.
+        url: the agent's URL, without a path. ``USER:PASSWORD@`` before its host is sent as HTTP Basic credentials.
         monotonic: a clock in seconds, used to expire cached decisions.
     """
 
     def __init__(self, url: str, monotonic: Callable[[], float] = time.monotonic) -> None:
         self.failure = ""
         """Why the last query failed; "" if it succeeded."""
-        self._url = url
+        scheme, _, authority = url.partition("://")
+        credentials, _, address = authority.rpartition("@")
+        self._url = f"{scheme}://{address}"  # warnings and aiohttp's errors quote it
+        self._headers = {"Content-Type": "application/json"}
+        if credentials:
+            user, _, password = credentials.partition(":")
+            encoded = b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
+            self._headers["Authorization"] = f"Basic {encoded}"
         self._monotonic = monotonic
         self._session: aiohttp.ClientSession | None = None
         # Hash of a query -> (expiry time, task that returns the decision), least recently used first.
@@ -102,7 +111,7 @@ class PolicyAgent:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(limit=MAX_CONNECTIONS),
                 timeout=aiohttp.ClientTimeout(total=TIMEOUT_S),
-                headers={"Content-Type": "application/json"},
+                headers=self._headers,
                 raise_for_status=True,
             )
         try:

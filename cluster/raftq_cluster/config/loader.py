@@ -20,6 +20,7 @@ from raftq_cluster.config.settings import (
     MIB,
     OPTIONS,
     OPTIONS_BY_PUBLIC_NAME,
+    SENSITIVE_SETTINGS,
     Address,
     Option,
     Settings,
@@ -38,6 +39,8 @@ _EXPECTED_FORMATS: Final = {
     "node_id": "a name of at most 63 letters, digits, '.', '_' and '-'",
     "postgres_schema": "a name of at most 50 lowercase letters, digits and underscores that begins with no digit",
     "authorize": "opa: and a URL without a path, such as opa:http://127.0.0.1:8181",
+    "postgres_dsn": "a connection string",
+    "sqs_origin": "a URL without a user or a path, such as https://sqs.example.org",
     "peer_advertise": "HOST:PORT",
     "join": "HOST:PORT, several with commas between them, or wait",
     "initial_cluster": "ID=HOST:PORT,... with each id and address once",
@@ -161,7 +164,8 @@ def _parse_value(option: Option, raw: Any, origin: str, *, strict: bool) -> Any:
         return msgspec.convert(raw, option.type, strict=strict)
     except (msgspec.ValidationError, ValueError, AttributeError):
         # Address.parse raises the AttributeError, for a TOML value that is not a string.
-        raise _usage_error(f"{origin}: {raw!r} is not {_expected(option)}") from None
+        shown = "the value" if option.name in SENSITIVE_SETTINGS else repr(raw)
+        raise _usage_error(f"{origin}: {shown} is not {_expected(option)}") from None
 
 
 def parse_size(text: str) -> int:

@@ -78,17 +78,22 @@ class Address(NamedTuple):
 
 JOIN_WAIT: Final = "wait"  # ``--join wait``: wait until a leader adds this node
 NODE_ID: Final = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+_HOST_AND_PORT: Final = r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?"
+# The settings in which an operator may put a password. Errors never quote their values.
+SENSITIVE_SETTINGS: Final = ("postgres_dsn", "authorize", "sqs_origin")
 
+# Besides passwords, libpq takes OAuth secrets and SCRAM keys.
+_MASKED_OPTION: Final = r"\w*(?:password|_secret|_key)"
 # The places of a password in a DSN. Each group is the text before the password.
 _PASSWORD_FIELD: Final = re.compile(
-    r"([?&]\w*password=)[^&]*"  # in the query of a URL
-    r"|((?<![^\s;,'\"])\w*password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # password=VALUE, quoted or not
+    rf"([?&]{_MASKED_OPTION}=)[^&]*"  # in the query of a URL
+    rf"|((?<![^\s;,('\"]){_MASKED_OPTION}\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # NAME=VALUE, quoted or not
 )
-_PASSWORD_BEFORE_HOST: Final = re.compile(r"(//[^:@/]*:).*(?=@)")  # //USER:PASSWORD@
+_PASSWORD_BEFORE_HOST: Final = re.compile(r"(//[^:/]*:).*(?=@)")  # //USER:PASSWORD@
 
 
 def without_password(dsn: str) -> str:
-    """Return a DSN with its password masked, safe to show and to log."""
+    """Return a DSN or URL with its password masked. Validate it first: a malformed one can have a password anywhere."""
     # The field comes first, because an @ in it would make HOST:PORT look like USER:PASSWORD.
     return _PASSWORD_BEFORE_HOST.sub(r"\1***", _PASSWORD_FIELD.sub(r"\1\2***", dsn))
 
@@ -205,7 +210,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     authorize: Annotated[
         str,
         Meta(
-            pattern="^(opa:https?://[^/]+)?$",
+            pattern=f"^(opa:https?://([^/]*@)?{_HOST_AND_PORT})?$",
             description="Open Policy Agent that decides requests that the tokens file does not allow",
             extra={"metavar": "opa:URL"},
         ),
@@ -356,7 +361,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     sqs_origin: Annotated[
         str,
         Meta(
-            pattern=r"^(https?://[A-Za-z0-9.:_\[\]-]+/?)?$",
+            pattern=f"^(https?://{_HOST_AND_PORT}/?)?$",
             description="start of the queue URLs that the SQS API returns; default: from the request's Host header",
             extra={"metavar": "URL"},
         ),

@@ -17,6 +17,7 @@ from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load, load_one
 from raftq_cluster.config.settings import (
     OPTIONS,
     OPTIONS_BY_PUBLIC_NAME,
+    SENSITIVE_SETTINGS,
     Settings,
     without_password,
 )
@@ -48,7 +49,8 @@ def _run(action: Callable[[], object]) -> int:
     except StartError as error:
         return _report_error(error.sentence, error.exit_code)
     except click.ClickException as error:
-        message = error.format_message().rstrip(".")
+        # click quotes surplus arguments, such as the rest of a connection string that lacks its quotes.
+        message = without_password(error.format_message().rstrip("."))
         return _report_error(f"{message} (see raftqd --help)", error.exit_code)
     except (KeyboardInterrupt, click.exceptions.Abort):
         return SIGNAL_EXIT_BASE + signal.SIGINT
@@ -129,6 +131,10 @@ def config_group() -> None:
 def config_show(ctx: click.Context, /, **options: Any) -> None:
     """Print all settings in the format of raftq.toml, and where each value comes from."""
     loaded = fit_to_memory(load_settings(_merge_flags(ctx, options)))
+    if dsn := loaded.settings.postgres_dsn:
+        from raftq_cluster.backends.postgres.connections import parse_dsn  # noqa: PLC0415 - optional dependency
+
+        parse_dsn(dsn)  # only a valid one can be masked
     lines = [
         (f"{option.key} = {_format_setting(option.name, loaded.settings)}", option.name)
         for option in OPTIONS.values()
@@ -147,7 +153,7 @@ def _merge_flags(ctx: click.Context, options: Mapping[str, Any]) -> dict[str, An
 
 def _format_setting(name: str, settings: Settings) -> str:
     value = OPTIONS[name].format_value(getattr(settings, name))
-    return _toml_value(without_password(value) if name == "postgres_dsn" else value)
+    return _toml_value(without_password(value) if name in SENSITIVE_SETTINGS else value)
 
 
 def _toml_value(value: object) -> str:

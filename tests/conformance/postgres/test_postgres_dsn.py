@@ -67,8 +67,8 @@ async def test_connect_accepts_what_psql_accepts(
         assert await connection.fetchval("SELECT $1::text", "€") == "€"
 
 
-async def test_connect_names_an_unknown_option() -> None:
-    with pytest.raises(StartError, match="conect_timeout"):
+async def test_connect_refuses_an_unknown_option() -> None:
+    with pytest.raises(StartError, match="not a connection string"):
         await connect(Database("host=h conect_timeout=1"))
 
 

@@ -310,6 +310,8 @@ def test_address_advertised_uses_peer_host_for_wildcard(listening, peer, reached
         ("postgresql://u:Xy9password=1@h/d", "postgresql://u:***@h/d"),
         ("host=h;password=s3cret", "host=h;password=***"),
         ('"password=s3cret host=h"', '"password=*** host=h"'),
+        ("host=h oauth_client_secret=s3cret", "host=h oauth_client_secret=***"),
+        ("postgresql://h?scram_client_key=s3cret", "postgresql://h?scram_client_key=***"),
         ("host=h sslpassword=s3cret", "host=h sslpassword=***"),
         ("host='h'password=s3cret", "host='h'password=***"),
         ("postgresql://h:5432/d?password=s3@cret", "postgresql://h:5432/d?password=***"),

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 from raftq.adapters.names import quoted
 from raftq.client.sync_client import Client
 from raftq.transport.api import DefaultTimeout
-from raftq.transport.urls import split_secret
 from raftq.wire.durations import Duration
 
 DEFAULT_PATH: Final = "celery"
@@ -99,4 +98,4 @@ def warn_ignored(kind: str, names: Iterable[str] | None, known: Iterable[str] = 
 
 def without_secret(url: str) -> str:
     """Return a URL without its token, for logs."""
-    return ";".join(split_secret(part)[0] for part in url.split(";"))
+    return re.sub(r"(?<=://)(?:(?!://).)*@", "", url)  # up to the last "@" before the next URL

@@ -4,11 +4,12 @@ The readers in ``adapters/backlogs`` are generators. While ``_import`` consumes 
 that they leave behind, by reason.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import nullcontext
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -23,6 +24,22 @@ if TYPE_CHECKING:
     from raftq.adapters.celery.layout import Location
     from raftq.model.docs import DocInsert
 
+_HOST: Final = r"([\w.%-]*|\[[\w:.%]+\])(:\d+)?"
+_URL: Final = rf"[\w+]+://([^/?#@\[\]]*@)?{_HOST}(,{_HOST})*(/[^?@]*)?(\?[^@]*)?"
+_STRAY_PERCENT: Final = r"%(?![0-9A-Fa-f]{2})"
+
+
+def _check_url(
+    _context: click.Context, _parameter: click.Parameter, text: str | None
+) -> str | None:
+    """Refuse a malformed URL without quoting it. The error of the source's driver could show its password."""
+    urls = re.split(r";(?=\w+://)", text) if text else []  # Celery takes a list of brokers
+    if any(not re.fullmatch(_URL, url) or re.search(_STRAY_PERCENT, url) for url in urls):
+        raise click.BadParameter(
+            "use SCHEME://USER:PASSWORD@HOST:PORT/NAME, and percent-encode special characters in the password"
+        )
+    return text
+
 
 @click.command(
     "celery",
@@ -32,15 +49,17 @@ if TYPE_CHECKING:
         "raftq import celery amqp://user:password@old/shop --url raftq://n1:7979",
     ),
 )
-@click.argument("source", metavar="BROKER_URL")
+@click.argument("source", metavar="BROKER_URL", callback=_check_url)
 @click.option(
     "--results",
     metavar="REDIS_URL",
+    callback=_check_url,
     help="The old result_backend, unless it is the Redis database of the broker.",
 )
 @click.option(
     "--management",
     metavar="URL",
+    callback=_check_url,
     help="RabbitMQ's management plugin.  [http://BROKER:15672; for amqps, https://BROKER:15671]",
 )
 @click.option(
@@ -93,6 +112,8 @@ def _import_from_rabbitmq(
 ) -> int:
     from raftq.adapters.backlogs import celery_rabbitmq as rabbitmq
 
+    if management and "@" in management:
+        raise click.UsageError("--management takes no user: it uses the credentials of BROKER_URL")
     not_imported = Counter[str]()
     with rabbitmq.create_connection(source) as broker:
         management_api = rabbitmq.management_api(broker, management)
@@ -115,7 +136,7 @@ def _import_from_rabbitmq(
     cls=Subcommand,
     examples=("raftq import rq redis://old:6379/0 shop",),
 )
-@click.argument("source", metavar="REDIS_URL")
+@click.argument("source", metavar="REDIS_URL", callback=_check_url)
 @click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
 @dry_run_option
 @table_options
@@ -146,7 +167,7 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
     cls=Subcommand,
     examples=("raftq import taskmaster postgresql://user:password@db/shop",),
 )
-@click.argument("source", metavar="POSTGRESQL_URL")
+@click.argument("source", metavar="POSTGRESQL_URL", callback=_check_url)
 @click.option("--table", default="taskmaster_jobs", show_default=True)
 @dry_run_option
 @table_options
@@ -168,7 +189,7 @@ def taskmaster(invocation: Invocation, source: str, table: str) -> int:
     cls=Subcommand,
     examples=("raftq import perfectqueue mysql://user:password@db/shop jobs",),
 )
-@click.argument("source", metavar="MYSQL_URL")
+@click.argument("source", metavar="MYSQL_URL", callback=_check_url)
 @click.argument("table")
 @dry_run_option
 @table_options

@@ -242,19 +242,24 @@ def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError
     )
 
 
+def parse_dsn(dsn: str) -> dict[str, Any]:
+    """Return the options in a connection string, or raise a ``StartError`` that quotes no part of it."""
+    try:
+        given = conninfo_to_dict(dsn)
+    except psycopg.ProgrammingError:  # its message can quote any part of the string
+        raise StartError(_INVALID_DSN) from None
+    # A stray "/", "@" or ";" turns part of a password into the port, the host or the name, which errors would quote.
+    has_bad_port = re.search(r"[^\d, ]", str(given.get("port", "")))
+    has_bad_host = re.search("[^,]@|;", str(given.get("host")))
+    has_bad_name = re.match(r"\w+://[^/?]*/[^?]*@", dsn)
+    if has_bad_port or has_bad_host or has_bad_name:
+        raise StartError(_INVALID_DSN)
+    return given
+
+
 def _options(database: Database) -> dict[str, Any]:
     """Return libpq's options from the connection string, the service file, the environment and our defaults. Blocks."""
-    try:
-        given = conninfo_to_dict(database.dsn)
-    except psycopg.ProgrammingError as error:  # its message can quote any part of the string
-        has_password = without_password(database.dsn) != database.dsn
-        cause = "" if has_password else f" ({error_message(error)})"
-        raise StartError(_INVALID_DSN + cause) from None
-    # An unescaped "/" or "@" turns part of a password into the port or the host, which errors would quote.
-    if re.search(r"[^\d, ]", str(given.get("port", ""))) or re.search(
-        "[^,]@", str(given.get("host"))
-    ):
-        raise StartError(_INVALID_DSN)
+    given = parse_dsn(database.dsn)
     inherited = psycopg.pq.Conninfo.get_defaults()
     if "service" in given:  # libpq reads its file only when it begins to connect
         begun = psycopg.pq.PGconn.connect_start(database.dsn.encode())
