@@ -85,12 +85,16 @@ class CurrentJob(MigrationHints):
     @progress.setter
     def progress(self, progress: object) -> None:
         encoded = encode(progress, "progress")
-        size_bytes = len(msgspec.json.encode(encoded))
+        text = msgspec.json.encode(encoded)
+        size_bytes = len(text)
         if size_bytes > MAX_PROGRESS_BYTES:
             raise ValueError(
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        self._state.store(job_state.PROGRESS, encoded)
+        # A write shows that the run is alive. It would hide a stuck poller that only repeats its last run's progress.
+        is_first = not self._state.channel.has_progressed
+        if not (is_first and text == msgspec.json.encode(self._header.get(job_state.PROGRESS))):
+            self._state.store(job_state.PROGRESS, encoded)
         self._state.channel.has_progressed = True
 
     def emit(self, chunk: object) -> None:

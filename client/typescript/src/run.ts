@@ -7,7 +7,7 @@ import { createHash } from "node:crypto";
 import { retryDelayMs } from "./backoff.ts";
 import { serial } from "./batch.ts";
 import { hasCode, RaftqError, Reject, RetryError, Snooze } from "./errors.ts";
-import { snapshot } from "./json.ts";
+import { snapshot, stringify } from "./json.ts";
 import { postponingOtherRejections } from "./rejections.ts";
 import { AttemptLog, errorText, snoozeReason } from "./text.ts";
 import { sleep, wholeMs } from "./time.ts";
@@ -54,6 +54,7 @@ export class Run {
   readonly #write = serial();
   readonly #log = new AttemptLog();
   readonly #output = { unsent: [] as Value[], offset: 0, bytes: 0, error: undefined as unknown };
+  #lastProgressText?: string; // as JSON, because the handler can change `lastProgress` in place
   #progress?: Value & { isStored?: boolean };
   #phase: "handling" | "flushing" | "committing" = "handling";
   #isLost = false;
@@ -159,6 +160,7 @@ export class Run {
   #runningJob(): RunningJob {
     const { id, created, attempt = 0, key, group, headers = {}, job_header = {} } = this.#task;
     const { progress } = job_header as Record<string, unknown>;
+    if (progress !== undefined) this.#lastProgressText = stringify(progress);
     return {
       id,
       attempt,
@@ -224,8 +226,10 @@ export class Run {
   #setProgress(progress: Value): void {
     if (progress.bytes > MAX_PROGRESS_BYTES)
       throw new RangeError(`the progress has ${progress.bytes} bytes; the limit is ${MAX_PROGRESS_BYTES}`);
+    // A write shows that the run is alive. It would hide a stuck poller that only repeats its last run's progress.
+    const isStored = !this.#progress && stringify(progress.value) === this.#lastProgressText;
     this.#writeLater("progress", this.#progress ? PROGRESS_MS : 0, () => this.#storeProgress());
-    this.#progress = progress;
+    this.#progress = { ...progress, isStored };
   }
 
   async #storeProgress(): Promise<void> {

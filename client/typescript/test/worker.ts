@@ -236,6 +236,20 @@ export function workerTests(port: number): void {
     assert.deepEqual(await job.result(), [2, "ada"]);
   });
 
+  test("progress is not written if it repeats that of the last run", async () => {
+    const steps = [1, 0, 1];
+    const { job } = await runOne((_, { progress, lastProgress }) => {
+      const position = (lastProgress ?? { page: 0 }) as { page: number };
+      if (!steps.length) return position;
+      position.page += steps.shift()!;
+      progress(position);
+      throw new Snooze(0);
+    });
+    assert.deepEqual(await job.result(), { page: 2 });
+    const { events } = await client.request("GET", "/v1/tasks/{id}/events", { id: job.id });
+    assert.equal(events.filter(({ kind }) => kind === "changed").length, 2);
+  });
+
   test("emit stores every chunk in order, as it was at the call", async () => {
     const { job } = await runOne((_, { emit }) => {
       for (const chunk = { n: 0 }; chunk.n < 2_500; chunk.n++) emit(chunk);

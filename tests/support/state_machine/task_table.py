@@ -37,6 +37,7 @@ class TaskTable:
         self.now_ms = START_MS
         self.ready: dict[str, int] = {}  # effect of the last entry
         self.events: list[Event] = []  # likewise
+        self.logged: list[str] = []  # likewise
         self._random = Random(seed)
         self._ids = 0
 
@@ -47,6 +48,7 @@ class TaskTable:
         seed = self._random.getrandbits(64)
         applied = self.machine.apply(self.machine.index + 1, self.now_ms, seed, [operations])
         self.ready = applied.ready
+        self.logged = list(applied.logged)
         self.events = [Event(*event) for event in applied.events]
         return applied.outcomes[0]
 

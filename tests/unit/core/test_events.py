@@ -117,3 +117,22 @@ def test_events_report_configure_pause_and_resume() -> None:
         kinds += [event.kind for event in table.events]
     assert kinds == [ev.CONFIGURED, ev.PAUSED, ev.CONFIGURED, ev.RESUMED]
     assert table.events == [Event(ev.RESUMED, "/q*", "", 0, "")]
+
+
+@pytest.mark.parametrize(
+    ("header", "attempt", "is_reported"),
+    [
+        (b'{"runs":1,"progress":1}', 0, True),
+        (b'{"runs":2,"progress":11}', 0, False),
+        (b'{"runs":2}', 0, False),
+        (b'{"runs":1,"progress":12}', 1, False),
+    ],
+)
+def test_apply_reports_changed_progress_unless_attempt_fails(
+    header: bytes, attempt: int, is_reported: bool
+) -> None:
+    table = TaskTable()
+    before = op.ChangeOptions(job_header=b'{"runs":1,"progress":11}')
+    row = table.change(table.insert(Q, "a"), options=before)
+    table.change(row, attempt=attempt, options=op.ChangeOptions(job_header=header))
+    assert (ev.NEW_PROGRESS + "a" in table.logged) == is_reported

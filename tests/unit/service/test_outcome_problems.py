@@ -51,6 +51,45 @@ def snoozes(scope: Any = "job", delay: str = "20s", group: str | None = None) ->
     return body
 
 
+def polls(*, step: int, run_s: int = 0, scope: Any = "job", delay: str = "50s") -> Body:
+    """Return a body that adds ``step`` to its progress and snoozes. With ``run_s``, these are separate requests."""
+
+    async def body(shop: "Shop") -> None:
+        job = current_job()
+        job.progress = (job.progress or 0) + step
+        if run_s:
+            await shop.clock.sleep(run_s)
+        raise Snooze(delay, scope=scope)
+
+    return body
+
+
+def fails_once(then: Body) -> Body:
+    """Return a body whose jobs in the group "a" fail once, and go on with ``then``. Other jobs succeed."""
+
+    async def body(shop: "Shop") -> None:
+        await (then if current_job().attempt else fails_for_a)(shop)
+
+    return body
+
+
+async def fails_after_progress(shop: "Shop") -> None:
+    current_job().progress = shop.clock.time_ms()
+    await shop.clock.sleep(TICK_S)
+    raise ConnectionError
+
+
+async def times_out_for_a(shop: "Shop") -> None:
+    await shop.clock.sleep(TICK_S + 1)
+    await fails_for_a(shop)
+
+
+async def fails_after_first_job(shop: "Shop") -> None:
+    if current_job().id != shop.handles[0].id:
+        await shop.clock.sleep(1)
+        raise ConnectionError
+
+
 async def fails_for_a(_: "Shop") -> None:
     if current_job().task.group == "a":
         raise ConnectionError
@@ -137,6 +176,7 @@ class Row:
 STILL, SKIPS, EXPIRES, QUIET = "no_progress", "schedule_skipping", "tasks_expiring", ""
 SIGNALS: dict[int, Body] = dict.fromkeys(range(TICK_S, 420, TICK_S), signal)
 EXPIRING_RUNS = {"schedule": "20s", "expires": "1m"}
+SLOW_RETRIES = STRICT | {"backoff": ["5s", "4m", "2h"]}
 # fmt: off
 ROWS = {
     "a child hangs": Row(STILL, hangs, ONE, flow=child),
@@ -155,6 +195,16 @@ ROWS = {
     "expiring runs have lost their worker": Row(SKIPS, ends, EXPIRING_RUNS, "", at_s={20: stop_worker}),
     "expiring runs have never had a worker": Row(SKIPS, ends, at_s={0: add_unserved_schedule}),
     "most jobs expire behind a rate": Row(EXPIRES, ends, {"rate": "2/m", "expires": "2m"}, arrivals="aaaa"),
+    "a poller repeats its progress": Row(STILL, polls(step=0), STRICT),
+    "a poller stores the same progress early": Row(STILL, polls(step=0, run_s=TICK_S), STRICT),
+    "a child repeats its progress": Row(STILL, polls(step=0), ONE, flow=child),
+    "a scheduled run repeats its progress": Row(SKIPS, polls(step=0), NO_OVERLAP, ""),
+    "a job polls after a failure": Row(STILL, fails_once(snoozes()), STRICT, "aab"),
+    "each attempt fails after some progress": Row(STILL, fails_after_progress, STRICT | {"backoff": ["4m"]}),
+    "the only tenant fails": Row("tasks_retrying", fails_for_a, SLOW_RETRIES),
+    "the only tenant begins to fail": Row("tasks_retrying", fails_after_first_job, SLOW_RETRIES),
+    "all tenants begin to fail": Row("tasks_retrying", fails_after_first_job, SLOW_RETRIES, "aaabbcc"),
+    "full batches wait for a rate": Row("queue_backlog", ends, {"size": 5, "wait": "1m", "rate": "1/h"}, arrivals="aa"),
     "a job hangs": Row("workers_stalled", hangs, ONE),
     "a step hangs": Row("workers_stalled", hangs, ONE, flow=steps),
     "a paused queue": Row(QUIET, snoozes(), STRICT, at_s={20: pause}),
@@ -180,6 +230,18 @@ ROWS = {
     "a slow rate for each group": Row(QUIET, ends, {"rate_per_group": "1/h"}),
     "a few jobs expire": Row(QUIET, ends, {"rate_per_group": "3/m", "expires": "1m"}, arrivals="aabc"),
     "a batch fills": Row(QUIET, ends, {"size": 10, "wait": "1h"}),
+    "a batch fills below a limit": Row(QUIET, ends, ONE | {"size": 500, "wait": "10m"}, arrivals="a"),
+    "a batch fills behind a rate": Row(QUIET, ends, {"size": 500, "wait": "1s", "rate": "1/h"}, arrivals="a"),
+    "a poller advances": Row(QUIET, polls(step=1), STRICT),
+    "a poller advances every four minutes": Row(QUIET, polls(step=1, delay="4m"), STRICT),
+    "a poller stores its progress early": Row(QUIET, polls(step=1, run_s=TICK_S), STRICT),
+    "a poller advances after a failure": Row(QUIET, fails_once(polls(step=1)), STRICT),
+    "a poller advances and snoozes its group": Row(QUIET, polls(step=1, scope="group"), STRICT),
+    "a poller advances and snoozes its queue": Row(QUIET, polls(step=1, scope="queue"), STRICT),
+    "a child polls and advances": Row(QUIET, polls(step=1), ONE, flow=child),
+    "a scheduled run polls and advances": Row(QUIET, polls(step=1), NO_OVERLAP, ""),
+    "one tenant fails in a quiet period": Row(QUIET, fails_for_a, SLOW_RETRIES, "aab"),
+    "one tenant times out in a quiet period": Row(QUIET, times_out_for_a, SLOW_RETRIES, "aab"),
     "one tenant fails": Row(QUIET, fails_for_a, STRICT | {"backoff": "10m"}, arrivals="b"),
     "one tenant snoozes": Row(QUIET, snoozes("group", group="a"), arrivals="b"),
     "a node has just loaded a snapshot": Row(QUIET, snoozes(), STRICT, at_s={200: restore}),

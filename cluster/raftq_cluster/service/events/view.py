@@ -23,6 +23,7 @@ from raftq_cluster.core.permissions import EVERYWHERE, READ, Grants, allows, cov
 from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.statistics_view import StatisticsView
+from raftq_cluster.service.events.tally import NEW_PROGRESS_MS
 from raftq_cluster.service.events.window import Cursor, Entry, mask_of
 from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
@@ -226,6 +227,11 @@ class EventView:
         """Return when a held task was claimed at the latest, and when it or its logs were last written, or 0."""
         progressed_at = self._feed.rates.tally.progressed_at.get(id_, 0)
         return self.claimed_at(id_) or self._feed.restarted_at, progressed_at
+
+    def has_new_progress(self, id_: str, now_ms: int) -> bool:
+        """Return whether a job has changed its progress within ``NEW_PROGRESS_MS``, and has not failed since."""
+        changed_at = self._feed.rates.tally.progressed_at.get(ev.NEW_PROGRESS + id_)
+        return changed_at is not None and changed_at > now_ms - NEW_PROGRESS_MS
 
     def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
         """Search the window for one time slice, and add the ``counts`` events if they are wanted."""
