@@ -127,6 +127,32 @@ CREATE UNLOGGED TABLE raftq.member (
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);
 
+-- Raises an error if this server receives the log from another one, by physical or logical replication.
+CREATE FUNCTION raftq.check_primary() RETURNS void LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    v_subscription name;
+BEGIN
+    IF pg_is_in_recovery() THEN
+        RAISE EXCEPTION 'the server is a standby' USING ERRCODE = 'read_only_sql_transaction';
+    END IF;
+    IF NOT EXISTS (SELECT FROM pg_subscription_rel r WHERE r.srrelid = 'raftq.log'::regclass) THEN
+        RETURN;  -- saves the join below, which would run for each read and append behind a pooler
+    END IF;
+    -- PostgreSQL 13 hides pg_subscription.oid from ordinary roles, so a subscription is found by database and name.
+    SELECT s.subname INTO v_subscription FROM pg_subscription_rel r
+        JOIN pg_stat_subscription t ON t.subid = r.srsubid
+        JOIN pg_subscription s ON s.subname = t.subname
+        JOIN pg_database d ON d.oid = s.subdbid
+    WHERE r.srrelid = 'raftq.log'::regclass AND d.datname = current_database() AND s.subenabled;
+    IF FOUND THEN
+        RAISE EXCEPTION 'the server is a logical replica: to switch over, make the old server read-only, wait until'
+            ' this one has caught up, and run ALTER SUBSCRIPTION % DISABLE', quote_ident(v_subscription)
+            USING ERRCODE = 'read_only_sql_transaction';
+    END IF;
+EXCEPTION WHEN insufficient_privilege THEN
+    NULL;  -- a server that hides these catalogs must remain usable
+END $$;
+
 -- Identifies this copy of the log. The result changes with each promotion, pg_upgrade and restore of a dump. Managed
 -- servers may deny access to some of its parts, which are then left out.
 CREATE FUNCTION raftq.server() RETURNS text LANGUAGE plpgsql VOLATILE AS $$
@@ -134,9 +160,7 @@ DECLARE
     v_system bigint;
     v_timeline text;
 BEGIN
-    IF pg_is_in_recovery() THEN  -- a pooler can switch servers without closing the node's connection
-        RAISE EXCEPTION 'the server is a standby' USING ERRCODE = 'read_only_sql_transaction';
-    END IF;
+    PERFORM raftq.check_primary();  -- a pooler can switch servers without closing the node's connection
     BEGIN
         v_system := (pg_control_system()).system_identifier;
     EXCEPTION WHEN OTHERS THEN
