@@ -13,6 +13,16 @@ from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Settings, without_password
 
+# PostgreSQL lists the sessions of other roles, but hides their type and their transactions from an ordinary role.
+_OLDEST_TRANSACTION: Final = """
+SELECT CASE
+    WHEN bool_or(backend_type IS NULL) THEN 'unknown: grant pg_read_all_stats to this role'
+    WHEN bool_or(state = 'disabled') THEN 'unknown: turn on track_activities'
+    ELSE max(extract(epoch FROM now() - xact_start))::bigint::text END
+FROM pg_stat_activity
+WHERE pid <> pg_backend_pid() AND datid IS NOT NULL AND usesysid IS NOT NULL
+    AND (backend_type = 'client backend' OR backend_type IS NULL)
+"""
 _STATUS_QUERIES: Final = {
     "log entries": "SELECT max(index) - min(index) + 1 FROM {schema}.log",
     "bytes of the log": "SELECT pg_total_relation_size('{schema}.log')",
@@ -24,8 +34,7 @@ _STATUS_QUERIES: Final = {
     "rejected tasks": "SELECT count(*) FROM {schema}.rejected",
     "nodes": "SELECT coalesce(string_agg(name, ', '), 'none') FROM {schema}.member"
     " WHERE seen_at > now() - interval '60 s'",
-    "oldest open transaction, s": "SELECT max(extract(epoch FROM now() - xact_start))::bigint"
-    " FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'",
+    "oldest open transaction, s": _OLDEST_TRANSACTION,
 }
 
 
