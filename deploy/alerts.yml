@@ -2,9 +2,29 @@
 #
 # Most alerts come from raftq_problems, which has the same problems as the dashboard and
 # `raftq check`. The nodes know their cluster, so alerts also fire if Prometheus does not know of a node.
+# An alert is critical if the nodes call its problem critical, which is when `raftq check` exits with 2.
 groups:
   - name: raftq
     rules:
+      # The problems on which alerts are based. A node that is not ready has an outdated view, and cannot tell its own
+      # isolation from an outage. So its problems count only while no node of its cluster is ready.
+      - record: raftq:problems
+        expr: raftq_problems unless on (cluster, instance) (raftq_ready == 0 and on (cluster) raftq_ready == 1)
+
+      - alert: RaftqCriticalProblem
+        # The kinds that are left out are always critical, and have their own rules and delays.
+        expr: >-
+          max by (cluster, kind, node, queue) (raftq:problems{
+            severity="critical", kind!~"no_leader|cannot_commit|nodes_diverged|values_damaged|no_worker"
+          }) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has a critical problem on {{ $labels.node }}"
+          description: >-
+            New tasks are refused for lack of space, the disks are too slow, or acknowledged writes are lost.
+            Run `raftq check` before you restart or replace a node. It says which, and what to do.
+
       - alert: RaftqClusterUnreachable
         expr: >-
           (group by (cluster) (last_over_time(raftq_build_info[1d])) unless group by (cluster) (raftq_build_info))
@@ -23,8 +43,17 @@ groups:
           summary: "{{ $labels.instance }} is down"
           description: The cluster stays available while it has a quorum. If it stopped itself, its log says why (docs/recovery.md). Restart it, or replace it (docs/cluster.md).
 
+      - alert: RaftqNodeNotReady
+        expr: raftq_ready == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is running, but is not ready"
+          description: It cannot reach a leader or PostgreSQL, or it is far behind. Its log says why.
+
       - alert: RaftqCannotWrite
-        expr: max by (cluster) (raftq_problems{kind=~"no_leader|cannot_commit"}) > 0
+        # A failed test write counts even if its node is not ready, because readiness only tests reads.
+        expr: max by (cluster) (raftq:problems{kind="no_leader"} or raftq_problems{kind="cannot_commit"}) > 0
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -32,22 +61,25 @@ groups:
           description: It has no leader, the leader's disk is stalled, or PostgreSQL does not respond. `raftq check` says which, and what to do.
 
       - alert: RaftqNodesDiverged
-        expr: max by (cluster) (raftq_problems{kind="nodes_diverged"}) > 0
+        expr: max by (cluster) (raftq:problems{kind="nodes_diverged"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "The replicas of cluster {{ $labels.cluster }} differ"
           description: Nodes on one PostgreSQL database can lose tasks or deliver them twice. `raftq check` names the nodes, and docs/recovery.md says what to do.
 
       - alert: RaftqNodeLost
-        expr: max by (cluster, node) (raftq_problems{kind="node_lost"}) > 0
+        # If the problem is critical, the node may have the only copy of some writes, and must not be replaced.
+        expr: >-
+          max by (cluster, node) (raftq:problems{kind="node_lost"}) > 0
+          unless on (cluster, node) raftq:problems{kind="node_lost", severity="critical"}
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: "The other nodes cannot reach {{ $labels.node }}"
-          description: Restart or replace it (raftq cluster replace).
+          description: Check its network and its log. If it has failed, restart or replace it (raftq cluster replace).
 
       - alert: RaftqNodeLagging
-        expr: max by (cluster, node) (raftq_problems{kind="node_lagging"}) > 0
+        expr: max by (cluster, node) (raftq:problems{kind="node_lagging"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -55,7 +87,8 @@ groups:
           description: Usually it is far behind the leader, because its CPU, disk or network is too slow. `raftq check` says why.
 
       - alert: RaftqNodeWarning
-        expr: max by (cluster, node) (raftq_problems{kind="node_warning"}) > 0
+        # Both severities count, because a store at its limit alternates between them.
+        expr: max by (cluster, node) (raftq:problems{kind="node_warning"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -79,11 +112,11 @@ groups:
           description: New tasks are then refused. Drain the backlog, or enlarge the disk.
 
       - alert: RaftqValuesDamaged
-        expr: raftq_damaged_values > 0
+        expr: max by (cluster, node) (raftq:problems{kind="values_damaged"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot read or repair the values of {{ $value }} tasks"
+          summary: "{{ $labels.node }} cannot read or repair the values of some tasks"
           description: It does not deliver these tasks. `raftq check` names them (docs/recovery.md).
 
       - alert: RaftqValuesRepaired
@@ -94,15 +127,15 @@ groups:
           description: Its disk may be failing. Run raftq cluster verify, which reads and repairs all values.
 
       - alert: RaftqNoWorker
-        expr: max by (cluster, queue) (raftq_problems{kind="no_worker"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind="no_worker"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The last worker of {{ $labels.queue }} has exited, and {{ $value }} tasks are waiting"
+          summary: "No worker is polling {{ $labels.queue }}, and {{ $value }} tasks are waiting"
           description: Start workers again. `raftq workers` shows where the last ones ran.
 
       - alert: RaftqWorkersStalled
-        expr: max by (cluster, queue) (raftq_problems{kind="workers_stalled"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind="workers_stalled"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -110,7 +143,7 @@ groups:
           description: "They hang, or there are too few slots for such long tasks. See them: raftq jobs {{ $labels.queue }} --state running"
 
       - alert: RaftqHighRetryRate
-        expr: max by (cluster, queue) (raftq_problems{kind="tasks_retrying"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind="tasks_retrying"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -118,7 +151,7 @@ groups:
           description: "See the errors: raftq failures {{ $labels.queue }} --retrying"
 
       - alert: RaftqTasksFailed
-        expr: max by (cluster, queue) (raftq_problems{kind="tasks_failed"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind="tasks_failed"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -126,14 +159,14 @@ groups:
           description: "See why: raftq failures {{ $labels.queue }} --why"
 
       - alert: RaftqWorkflowsStuck
-        expr: max by (cluster, queue) (raftq_problems{kind=~"code_mismatch|workflows_blocked"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind=~"code_mismatch|workflows_blocked"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} workflows or jobs of {{ $labels.queue }} cannot continue"
           description: They do not match the deployed code, or wait for a child that cannot run or for a dropped signal. `raftq check` says what to do.
 
       - alert: RaftqSchedulesOverdue
-        expr: max by (cluster, queue) (raftq_problems{kind="schedule_overdue"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind="schedule_overdue"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -142,7 +175,7 @@ groups:
 
       - alert: RaftqNoProgress
         # The node has already waited for five minutes. The range bridges the runs between two snoozes.
-        expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="no_progress"}[1m])) > 0
+        expr: max by (cluster, queue) (max_over_time(raftq:problems{kind="no_progress"}[1m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -150,7 +183,7 @@ groups:
           description: No task has ended, completed a step or reported progress. `raftq check` names one, and what it waits for.
 
       - alert: RaftqScheduleSkipping
-        expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="schedule_skipping"}[1m])) > 0
+        expr: max by (cluster, queue) (max_over_time(raftq:problems{kind="schedule_skipping"}[1m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -158,7 +191,7 @@ groups:
           description: An earlier run does not start or does not end. `raftq check` says which, and why.
 
       - alert: RaftqTasksExpiring
-        expr: max by (cluster, queue) (raftq_problems{kind="tasks_expiring"}) > 0
+        expr: max by (cluster, queue) (raftq:problems{kind="tasks_expiring"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -167,7 +200,7 @@ groups:
 
       - alert: RaftqQueueBacklog
         # The range bridges short gaps in a backlog's growth.
-        expr: max by (cluster, queue) (max_over_time(raftq_problems{kind="queue_backlog"}[1m])) > 0
+        expr: max by (cluster, queue) (max_over_time(raftq:problems{kind="queue_backlog"}[1m])) > 0
         for: 3m
         labels: {severity: warning}
         annotations:

@@ -221,6 +221,8 @@ class Status:
     repaired_values: int = 0  # damaged values that this node has replaced since it started
     # Over half of a port's connections are in use; set by ``Service.cluster``.
     is_crowded: bool = False
+    # The log time since which this node has served without an outage, or None during one; set by ``Service.cluster``.
+    serving_since_ms: int | None = None
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
     capacity: Capacity = Capacity()  # noqa: RUF009 - an immutable tuple; set by ``Service.cluster``

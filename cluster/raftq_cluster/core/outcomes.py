@@ -397,6 +397,7 @@ class QueueStats(NamedTuple):
     demand: int = 0
     timeout_ms: int = 0  # that of the function's jobs; 0 if it has declared none
     resumed_at: int = 0  # when it or one of its groups was last resumed; only from ``StuckQueues``
+    is_external: bool = False  # only a stub has declared the function, so it may need no worker
 
 
 class Pause(NamedTuple):

@@ -361,14 +361,14 @@ def _sweep_metrics(sweeps: Sweeps) -> Iterator[_Family]:
 def _problems_metric(reading: Reading) -> GaugeMetricFamily:
     """Return a gauge with a series for each problem, and a zero series for each kind so that alerts can resolve."""
     help_text = "Problems that need attention: the number of affected tasks, or 1."
-    labels = ("kind", "queue", "node")
+    labels = ("kind", "severity", "queue", "node")
     family = GaugeMetricFamily("raftq_problems", help_text, labels=labels)
-    counts = dict.fromkeys([(kind, "", "") for kind in get_args(ProblemKind)], 0)
+    counts: dict[tuple[str, ...], int] = {(kind, "", "", ""): 0 for kind in get_args(ProblemKind)}
     for problem in reading.problems:
-        key = (problem.kind, problem.queue, problem.node)
+        key = (problem.kind, problem.severity, problem.queue, problem.node)
         counts[key] = max(counts.get(key, 0), problem.tasks, 1)
-    for key, count in counts.items():
-        family.add_metric(key, count)
+    for values, count in counts.items():
+        family.add_metric(values, count)
     return family
 
 

@@ -59,6 +59,7 @@ from raftq_cluster.history import deletions
 from raftq_cluster.history.keeper import History
 from raftq_cluster.process_memory import wait_any
 from raftq_cluster.service.api import Shards
+from raftq_cluster.service.diagnostics.node_problems import damage_warning
 from raftq_cluster.service.events.feed import EventFeed, Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
@@ -78,7 +79,6 @@ STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
 TEST_WRITE_TIMEOUT_S: Final = 1.5
-MAX_LISTED_IDS: Final = 5  # in the warning about damaged values; the log has all
 MAX_WARNING_CHARS: Final = 1_000  # warnings are sent to all other nodes every second
 TEST_WRITE_CACHE_S: Final = 1.0  # how long a successful test write is cached
 _log: Final = logging.getLogger(__name__)
@@ -118,6 +118,7 @@ class ServiceState:
         self.crowding_sources: Final[list[Callable[[], bool]]] = []  # one for each server
         self.temporary_folder: Path | None = None  # for large files; None means the system's
         self.is_stopping = False
+        self.serving_since_ms = 0  # the log time of the start, or of the end of the last outage
         self.next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
         self.last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
         self.http = ""  # the address of this node's HTTP server
@@ -188,6 +189,7 @@ class Service:
         """Start the backend, the collector of expired queues and the scheduler. Errors of the backend propagate."""
         self.register_callbacks()
         await self._backend.start()
+        self.shared.serving_since_ms = self._backend.now_ms()
         self._loops = [
             asyncio.create_task(self.collector.run(), name="queue collector"),
             asyncio.create_task(self.scheduler.run(), name="scheduler"),
@@ -207,6 +209,7 @@ class Service:
             self._waiters.end_all(NotDone("outcome_unknown", outage))
         elif self._feed.outage:
             _log.info("this node can serve again")
+            self.shared.serving_since_ms = self._backend.now_ms()
         self._feed.set_outage(outage)
 
     def drain(self) -> None:
@@ -445,12 +448,13 @@ class Service:
             notes=(upgrade_note(disabled),) if disabled else (),
             is_crowded=any(source() for source in self.crowding_sources),
             capacity=self._capacity(load, status.node),
+            serving_since_ms=None if self._feed.outage else self.shared.serving_since_ms,
         )
 
     def _own_warnings(self) -> tuple[str, ...]:
         """Return the warnings about this node alone. The backend publishes them to the other nodes."""
         status = self._backend.status()
-        warnings = [_damage_warning(status.damaged_tasks)] if status.damaged_tasks else []
+        warnings = [damage_warning(status.damaged_tasks)] if status.damaged_tasks else []
         warnings += status.failures
         warnings += [warning for source in self.warning_sources for warning in source()]
         # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
@@ -750,11 +754,3 @@ def _is_slow(query: ReadRequest) -> bool:
 
 def noop_cancel(**_: bool) -> None:
     """Do nothing. This is the cancel function of a claim that completed immediately."""
-
-
-def _damage_warning(ids: Sequence[str]) -> str:
-    listed = ", ".join(ids[:MAX_LISTED_IDS]) + (", …" if len(ids) > MAX_LISTED_IDS else "")
-    return (
-        f"the values of {len(ids)} task(s) are damaged: {listed}. No reachable node has a copy, so this node does not"
-        ' deliver them; see "A value is damaged" in docs/recovery.md'
-    )

@@ -261,7 +261,7 @@ def test_compose_grace_period_covers_drain(compose, tmp_path):
 
 def rules() -> list[dict]:
     document = yaml.safe_load((REPOSITORY / "deploy/alerts.yml").read_text())
-    return [rule for group in document["groups"] for rule in group["rules"]]
+    return [rule for group in document["groups"] for rule in group["rules"] if "alert" in rule]
 
 
 def test_prometheus_scrapes_every_node_under_job_used_by_alerts(compose):

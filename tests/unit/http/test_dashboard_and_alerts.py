@@ -27,7 +27,8 @@ DASHBOARD: Final = REPOSITORY / "deploy/grafana/raftq.json"
 def expressions() -> Iterator[str]:
     """Return the expressions of all alerts and panels."""
     for group in yaml.safe_load((REPOSITORY / "deploy/alerts.yml").read_text())["groups"]:
-        yield from [rule["expr"] for rule in group["rules"]]
+        for rule in group["rules"]:  # the recorded series has the labels of the exported one
+            yield rule["expr"].replace("raftq:problems", "raftq_problems")
     yield from of_panels()
 
 
@@ -115,14 +116,14 @@ async def test_problem_kinds_are_covered_by_dashboard_cli_metrics_and_alerts(
         page = json.loads((await peer.ask("GET", "/v1/problems")).body)["problems"]
         metrics = (await peer.ask("GET", "/metrics")).body.decode()
     assert {problem["kind"] for problem in page} == kinds
-    shown = re.findall(r'raftq_problems{[^}]*kind="(\w+)",[^}]*queue="/a"} 1\.0', metrics)
+    shown = re.findall(
+        r'raftq_problems{[^}]*kind="(\w+)",[^}]*queue="/a",severity="warning"} 1\.0', metrics
+    )
     assert set(shown) == kinds
     for problem in problems:  # one at a time, because it prints only the first few
         told = invoke(RecordingClient(cluster=cluster(), problems=[problem]), "check").out
         assert problem.what in told
-    rules = [
-        text for text in expressions() if text.startswith("max by") and "raftq_problems" in text
-    ]
-    chosen = [match[1] for text in rules if (match := re.search(r'kind=~?"([^"]+)"', text))]
+    rules = [text for text in expressions() if text.startswith("max by")]
+    chosen = re.findall(r'kind=~?"([^"]+)"', " ".join(rules))
     silent = {kind for kind in kinds if not any(re.fullmatch(kinds_, kind) for kinds_ in chosen)}
     assert silent == {"queue_paused"}  # that is done on purpose

@@ -81,7 +81,8 @@ async def test_diagnostics_name_damaged_value_and_work_without_it(shards, asked)
     (task,) = await client.tasks(id=["bad"], omit_values=True)
     await client.modify(changes=[task.change(queue="/news/err", err="boom")])
     await client_of(shards["main"]).verify()
-    assert "are damaged: bad" in repr(await client.problems())
+    (damage,) = [problem for problem in await client.problems() if "damaged: bad" in problem.what]
+    assert (damage.kind, damage.severity) == ("values_damaged", "critical")
     assert (await client.failure("/news/err", "boom")).failure.tasks == 1
 
 

@@ -6,6 +6,7 @@ All nodes report the same problems, because each has the status reports of all m
 a third one. Only a node that reaches no member with a leader cannot tell its own isolation from an outage.
 """
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
@@ -22,6 +23,9 @@ MAX_SLOW_SYNC_MS: Final = 5_000  # with slower disks, writes can time out
 RECENT_REPORT_MS: Final = 1_500
 # For this long after a node's start, peers may still report it as unreachable.
 STARTING_MS: Final = 5_000
+MAX_LISTED_IDS: Final = 5  # in the warning about damaged values; the log has all
+# Nodes exchange their warnings as text, so this recognizes the result of ``damage_warning``.
+_DAMAGE_WARNING: Final = re.compile(r"the values of \d+ task\(s\) are damaged")
 
 
 def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
@@ -87,6 +91,15 @@ def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
         )
 
 
+def damage_warning(ids: Sequence[str]) -> str:
+    """Return the warning that a node publishes while the values of these tasks are damaged."""
+    listed = ", ".join(ids[:MAX_LISTED_IDS]) + (", …" if len(ids) > MAX_LISTED_IDS else "")
+    return (
+        f"the values of {len(ids)} task(s) are damaged: {listed}. No reachable node has a copy, so this node does not"
+        ' deliver them; see "A value is damaged" in docs/recovery.md'
+    )
+
+
 def _warning_problems(view: Status) -> Iterator[Problem]:
     """Report each warning once, with the nodes that have it."""
     nodes_with: dict[str, list[str]] = {}
@@ -96,8 +109,10 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
                 if warning != member.outage:  # which is reported as such
                     nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
+        is_damage = _DAMAGE_WARNING.match(warning)
         yield Problem(
-            kind="node_warning",
+            kind="values_damaged" if is_damage else "node_warning",
+            severity="critical" if is_damage else "warning",
             what=f"{warning[:1].upper()}{warning[1:]}",
             why=f"On {', '.join(nodes)}." if len(view.members) > 1 else "",
             do="",

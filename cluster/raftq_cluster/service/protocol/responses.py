@@ -266,7 +266,7 @@ def queue_document(stats: QueueStats) -> Queue:
     # Unlike the other fields that can be None, ``oldest_ready_at`` is always sent.
     document: dict[str, Any] = {"oldest_ready_at": None, **_present_fields(stats)}
     document["kind"] = wire.KINDS[stats.kind] if stats.kind else UNSET
-    del document["demand"], document["timeout_ms"], document["resumed_at"]
+    del document["demand"], document["timeout_ms"], document["resumed_at"], document["is_external"]
     return Queue(**document, role=role_of(stats.name), function=work_queue_of(stats.name))
 
 

@@ -1,0 +1,98 @@
+"""A declared function needs a worker, even if the node has forgotten its last one."""
+
+import json
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+from tests.support.in_process.held_backend import HeldBackend
+from tests.support.state_machine.task_table import claim, modify
+
+from raftq.wire.diagnosis import Problem
+from raftq.wire.names import FUNCTIONS_SUFFIX
+from raftq_cluster.core import operations as op
+from raftq_cluster.service.diagnostics.problems import find_problems
+from raftq_cluster.service.diagnostics.thresholds import UNSERVED_MS
+from raftq_cluster.service.service import Service
+
+pytestmark = pytest.mark.asyncio
+DOWNTIME_MS = 30_000
+
+
+class Node:
+    """A service that can restart: it then keeps its tasks, and forgets its workers."""
+
+    def __init__(self) -> None:
+        self.backend = HeldBackend()
+        self.service = Service(self.backend)
+
+    async def enqueue(self, queue: str, record: dict[str, object] | None) -> None:
+        """Insert a task, and declare its function unless ``record`` is None."""
+        await self.service.run([modify(inserts=[op.Insert(queue, queue)])])
+        if record is not None:
+            app, _, name = queue.rpartition("/")
+            value = json.dumps(record).encode()
+            doc = op.DocInsert(app + FUNCTIONS_SUFFIX, name, "", name, value=value)
+            await self.service.run([modify(docs=op.DocParts([doc]))])
+
+    async def restart(self) -> None:
+        await self.service.stop()
+        self.service = Service(self.backend)
+        self.backend.clock_ms += DOWNTIME_MS
+        await self.service.start()
+
+    async def critical_after(self, elapsed_ms: int) -> list[Problem]:
+        self.backend.clock_ms += elapsed_ms
+        await self.service.run([op.Tick()])
+        _, problems = await find_problems(self.service)
+        return [problem for problem in problems if problem.severity == "critical"]
+
+
+@pytest_asyncio.fixture
+async def node() -> AsyncIterator[Node]:
+    node = Node()
+    await node.service.start()
+    yield node
+    await node.service.stop()
+
+
+@pytest.mark.parametrize(
+    ("record", "flag"), [({}, ""), ({"kind": "workflow"}, ""), ({"pool": "gpu"}, " --pool gpu")]
+)
+async def test_no_worker_returns_after_restart_once_workers_could_reconnect(node, record, flag):
+    await node.enqueue("/shop/mail", record)
+    await node.restart()
+    assert await node.critical_after(UNSERVED_MS - 1) == []
+    (problem,) = await node.critical_after(1)
+    assert (problem.kind, problem.queue) == ("no_worker", "/shop/mail")
+    assert problem.do == f"start one: raftq work MODULE{flag}"
+
+
+async def test_no_worker_counts_time_to_reconnect_from_end_of_outage(node):
+    await node.enqueue("/shop/mail", {})
+    node.backend.set_outage("there is no leader")
+    assert await node.critical_after(DOWNTIME_MS) == []
+    node.backend.set_outage("")
+    assert await node.critical_after(UNSERVED_MS - 1) == []
+    assert len(await node.critical_after(1)) == 1
+
+
+@pytest.mark.parametrize("record", [None, {"external": True}])
+async def test_no_worker_ignores_plain_queues_and_external_jobs(node, record):
+    await node.enqueue("/shop/approve", record)
+    assert await node.critical_after(2 * UNSERVED_MS) == []
+
+
+async def test_no_worker_ignores_function_whose_busy_worker_has_reconnected(node):
+    await node.enqueue("/shop/mail", {})
+    await node.restart()
+    node.service.claim(claim("/shop/mail", limit=0), 60_000, lambda _index, _outcomes: None)
+    assert await node.critical_after(2 * UNSERVED_MS) == []
+
+
+async def test_no_worker_is_one_problem_for_each_pool_of_an_app(node):
+    for queue in ("/shop/mail", "/shop/bill", "/news/send"):
+        await node.enqueue(queue, {})
+    await node.enqueue("/shop/embed", {"pool": "gpu"})
+    problems = await node.critical_after(2 * UNSERVED_MS)
+    assert sorted(problem.tasks for problem in problems) == [1, 1, 2]
