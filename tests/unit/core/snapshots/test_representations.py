@@ -70,3 +70,12 @@ def test_task_saved_has_the_fields_of_its_row(optional: OptionalTuple) -> None:
     task = make_task(row, table.machine.queues["/q"], seq=11, epoch=0)
     assert task.row() == row
     assert task.saved() == (11, row.stored())
+
+
+def test_snapshot_keeps_tasks_that_a_newer_snapshot_has_read() -> None:
+    table = TaskTable()
+    table.insert("/q", group="a")
+    older = table.machine.snapshot()
+    expected = list(table.machine.snapshot())
+    table.claim_one("/q")
+    assert list(older) == expected
