@@ -8,22 +8,17 @@ import atexit
 import gc
 import os
 from collections import Counter
-from collections.abc import Generator
 from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
 from unittest.mock import patch
 
 import pytest
-from _pytest.runner import runtestprotocol
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests import tiers
 from tests.support.requirements import TIER
-
-# The name of this process, such as "gw0", if it runs the quick tier for pytest-xdist.
-QUICK_WORKER = os.environ.get("PYTEST_XDIST_WORKER") if TIER == "quick" else None
 
 settings.register_profile(
     "ci",
@@ -59,21 +54,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None if tiers.may_have_quick_tests(path + "/" * collection_path.is_dir()) else True
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(
-    collector: pytest.Collector,
-) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Collect backwards in the quick tier's second process, so that each process compiles only half of the modules."""
-    report = yield
-    if QUICK_WORKER == "gw1" and isinstance(collector, pytest.Directory):
-        report.result.reverse()
-    return report
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Drop the tests of the other tier."""
-    if QUICK_WORKER:
-        items.sort(key=lambda item: item.path.parts)  # all processes must have the same order
     if TIER:
         items[:] = [
             item
@@ -90,21 +72,6 @@ def pytest_runtestloop() -> None:
     # With the default of 700, collecting takes a tenth of the time. Slow tests measure memory, so they keep less garbage.
     gc.set_threshold(200_000 if TIER == "quick" else 20_000)
     gc.enable()
-
-
-def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-    """Send pytest-xdist one report instead of three for a test that passes quickly: they cost more than many tests."""
-    if not QUICK_WORKER:
-        return None
-    hook = item.ihook
-    hook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = runtestprotocol(item, log=False, nextitem=nextitem)
-    is_uneventful = all(report.passed and report.duration < 0.1 for report in reports)
-    for report in reports:
-        if report.when == "call" or not is_uneventful:
-            hook.pytest_runtest_logreport(report=report)
-    hook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
-    return True
 
 
 @pytest.hookimpl(trylast=True)
