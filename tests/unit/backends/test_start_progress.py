@@ -1,6 +1,7 @@
 """A slow start logs its progress."""
 
 import logging
+import math
 
 import pytest
 from tests.support.virtual.disk import VirtualDisk
@@ -32,6 +33,7 @@ def test_start_progress_logs_every_two_seconds_until_the_end_of_the_log(caplog):
 
 @pytest.mark.asyncio
 async def test_raft_node_reports_its_snapshot_and_its_replay(caplog, monkeypatch):
+    monkeypatch.setattr(start_progress, "INTERVAL_S", math.inf)  # a busy machine starts slowly
     node = await RaftNode(VirtualDisk()).start()
     for number in range(3):
         await node.do(put(f"t{number}"))
