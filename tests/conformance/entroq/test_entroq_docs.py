@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.conformance.entroq.test_entroq_tasks import PROTOCOLS, put
+from tests.conformance.entroq.task_requests import PROTOCOLS, put
 from tests.support.in_process.http_node import Answer, serving
 from tests.support.in_process.node import START_MS
 from tests.support.protocols.entroq_peer import Entroq, dependency, doc_id, entroq, task_id

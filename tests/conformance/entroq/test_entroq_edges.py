@@ -5,7 +5,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from tests.conformance.entroq.test_entroq_tasks import PROTOCOLS, put
+from tests.conformance.entroq.task_requests import PROTOCOLS, put
 from tests.support.in_process.http_node import serving
 from tests.support.in_process.node import START_MS
 from tests.support.protocols.entroq_peer import Entroq, doc_id, entroq, task_id

@@ -6,17 +6,12 @@ The numbers are those of the list of its cases in ``README.md`` beside this file
 import asyncio
 
 import pytest
+from tests.conformance.entroq.task_requests import PROTOCOLS, put
 from tests.support.in_process.http_node import serving
 from tests.support.in_process.node import START_MS
-from tests.support.protocols.entroq_peer import Entroq, dependency, entroq, task_id
+from tests.support.protocols.entroq_peer import dependency, entroq, task_id
 
-PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
 pytestmark = [pytest.mark.asyncio, PROTOCOLS]
-
-
-async def put(eq: Entroq, queue: str = "/q", **fields: object) -> dict[str, object]:
-    (task,) = (await eq.modify(inserts=[eq.insert(queue, **fields)]))["inserted"]  # type: ignore[arg-type]
-    return dict(task)
 
 
 async def test_01_claim_of_empty_queue_returns_no_task_and_no_error(protocol: int) -> None:

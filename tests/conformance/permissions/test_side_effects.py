@@ -3,13 +3,12 @@
 from typing import Any, Final
 
 import pytest
-from tests.conformance.permissions.test_moves import (
+from tests.conformance.permissions.restricted_nodes import (
     Tokens,
     assert_forbidden,
     change,
     entry,
     insert,
-    tokens,  # noqa: F401 - a fixture
 )
 from tests.support.in_process.services import ask
 
@@ -18,7 +17,6 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Settled
 from raftq_cluster.service.refusals import Refusal
 
-# ruff: noqa: F811 - the tests take the imported fixture
 pytestmark = pytest.mark.asyncio
 
 ORDER, CHECK, LOCKS = "/shop/order", "/shop/check", "/shop/locks"

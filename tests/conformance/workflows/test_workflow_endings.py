@@ -1,7 +1,7 @@
 """Real workers, and clients that end workflows and children by hand: on Raft, on PostgreSQL and through shards."""
 
 import pytest
-from tests.conformance.workflows.test_workflow_verbs import (
+from tests.conformance.workflows.shop import (
     ORDER,
     shop,
 )

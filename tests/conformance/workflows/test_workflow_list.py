@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from msgspec import Raw
-from tests.conformance.workflows.test_workflow_verbs import (
+from tests.conformance.workflows.shop import (
     code_of,
 )
 from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token

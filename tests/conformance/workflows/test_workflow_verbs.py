@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 from msgspec import Raw
+from tests.conformance.workflows.shop import ORDER, code_of, shop
 from tests.support.client.workers import serving, until
 from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
@@ -25,36 +26,11 @@ from raftq_cluster.service.workflows import signals
 
 pytestmark = pytest.mark.asyncio
 
-ORDER = "/mail/order"
-
 
 @pytest_asyncio.fixture
 async def service() -> AsyncIterator[Service]:
     async with started(MemoryBackend(seed=1)) as made:
         yield made
-
-
-async def code_of(service: Any, verb: str, **fields: Any) -> str:
-    with pytest.raises(Refusal) as caught:
-        await ask(service, verb, **fields)
-    return caught.value.code
-
-
-def shop(refunds: list[str]) -> raftq.App:
-    app = raftq.App("/mail")
-
-    async def charge(number: int) -> str:
-        return f"receipt {number}"
-
-    async def refund(receipt: str) -> None:
-        refunds.append(receipt)
-
-    @app.workflow
-    async def order(flow, number: int) -> Any:
-        await flow.options(undo=refund).step(charge, number)
-        return await flow.receive("approved" if number % 2 else "paid")
-
-    return app
 
 
 @pytest.mark.parametrize("site", [raft, postgres, other_shard])

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.integration.cluster.test_cluster_procedures import Site, move_prefix
+from tests.integration.cluster.procedure_site import Site, move_prefix
 
 import raftq
 

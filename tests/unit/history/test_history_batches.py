@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 import pytest
-from tests.unit.history.test_history_replicas import Log, Replica
+from tests.unit.history.replicas import Log, Replica
 from tests.workflows.simulation import VirtualLoop
 
 from raftq_cluster.history import keeper, store

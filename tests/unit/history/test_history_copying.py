@@ -1,7 +1,7 @@
 """Backups of the history, restored into the same cluster and into another one."""
 
 import pytest
-from tests.unit.history.test_history_replicas import Log, Replica, gaps_of
+from tests.unit.history.replicas import Log, Replica, gaps_of
 
 from raftq.wire.formats import decode, encode
 from raftq.wire.history import DeleteRequest, SearchRequest, StatsRequest

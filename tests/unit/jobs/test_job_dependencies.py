@@ -3,17 +3,23 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import pytest_asyncio
 from tests.support.client.workers import until
-from tests.unit.jobs.test_jobs import clock, queue, working
+from tests.unit.jobs.memory_worker import working_on
 
 from raftq import App, Job, JobFailed, JobNotFound, Reject, Unavailable, current_job
 from raftq.jobs.functions import prepare
+from raftq.testing import ManualClock, MemoryQueue
 from raftq.worker.worker import control_of
+
+clock = ManualClock()
+queue = MemoryQueue(clock=clock)
+working = partial(working_on, queue, clock)
 
 app = App("/pictures", queue.client())
 published: list[object] = []

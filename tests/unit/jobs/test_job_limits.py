@@ -1,13 +1,24 @@
 """Concurrency and rate limits, per function and per group, on an in-memory node."""
 
+from functools import partial
+
 import pytest
 from tests.support.client.recording_client import RecordingClient
-from tests.unit.jobs.test_jobs import clock, queue, ship, working
+from tests.unit.jobs.memory_worker import working_on
 
 from raftq import App, JobNotFound, PermissionDenied
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.scheduling.deploy_sync import write_settings
+from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.queue_settings import Settings
+
+clock = ManualClock()
+queue = MemoryQueue(clock=clock)
+working = partial(working_on, queue, clock)
+
+
+@App("/shop", queue.client()).job
+def ship(order: int) -> None: ...
 
 
 @pytest.mark.asyncio

@@ -2,14 +2,14 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partialmethod
+from functools import partial, partialmethod
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from tests.unit.jobs.memory_worker import working_on
 
 import raftq
 from raftq import App, AsyncClient, Job, JobFailed, JobNotFound, Reject, Snooze, current_job
@@ -26,6 +26,7 @@ class Order:
 runs: list[object] = []
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)
+working = partial(working_on, queue, clock)
 app = App("/shop", queue.client())
 
 
@@ -81,18 +82,6 @@ def empty() -> Iterator[None]:
     with queue.client() as client:
         for found in client.queues():
             client.delete(*client.tasks(found.name, limit=1_000))
-
-
-@asynccontextmanager
-async def working(served: App) -> AsyncIterator[None]:
-    """Run a worker for an app."""
-    async with queue.async_client() as client:
-        worker = served.worker(client=client, concurrency=4)
-        running = asyncio.create_task(worker.serve())
-        yield
-        await clock.advance(0)  # its threads would write into what the next test reads
-        worker.stop_now()
-        await running
 
 
 @pytest_asyncio.fixture

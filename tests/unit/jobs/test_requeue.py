@@ -1,12 +1,17 @@
 """Requeuing failed jobs, from any client and by key, on an in-memory node."""
 
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
-from tests.unit.jobs.test_jobs import clock, queue, working
+from tests.unit.jobs.memory_worker import working_on
 
 from raftq import App, InvalidRequest, Job
-from raftq.testing import InMemoryApp
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
+
+clock = ManualClock()
+queue = MemoryQueue(clock=clock)
+working = partial(working_on, queue, clock)
 
 app = App("/requeued", queue.client())
 

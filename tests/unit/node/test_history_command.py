@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from tests.support.processes.poisoned_raftqd import raise_on_poison_tasks
 from tests.support.virtual.raft_operations import drop, put
-from tests.unit.node.test_recover_command import POISON, write_log
+from tests.unit.node.poison_log import POISON, write_log
 
 from raftq_cluster.backends.raft.storage.data_dir import read_identity
 from raftq_cluster.backends.raft.storage.files import DiskFiles

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.unit.service.test_authorized_service import House, ask, refusal
+from tests.unit.service.authorized_requests import House, ask, refusal
 
 D = {"namespace": "/b", "id": "d", "version": 0}
 

@@ -9,8 +9,8 @@ from tests.support.state_machine import doc_operations, operations
 from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.model import Model
 from tests.support.state_machine.task_table import TaskTable, claim, configure, modify
-from tests.unit.core.test_deferred_work_randomized import ON_BLOCKED_TASKS, OPERATIONS, QUEUES
-from tests.unit.core.test_limits_randomized import Walk
+from tests.unit.core.deferred_work import ON_BLOCKED_TASKS, OPERATIONS, QUEUES
+from tests.unit.core.limits_walk import Walk
 
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op

@@ -1,7 +1,7 @@
 """Children that need a slot which a waiting workflow holds."""
 
 import pytest
-from tests.unit.workflows.test_workflow_operations import problems
+from tests.unit.workflows.reported_problems import problems
 
 LIMITS = [{"max_running": 1}, {"max_running_per_group": 1}, {"order": "strict"}]
 

@@ -6,6 +6,7 @@ from typing import Literal
 
 import pydantic
 import pytest
+from tests.unit.workflows.signal_flood import flood
 
 import raftq
 from raftq.client import calls
@@ -223,17 +224,6 @@ def test_describe_types_is_bounded_and_survives_types_without_schema():
         None,
         {"type": "boolean"},
     ]
-
-
-def flood(handle, name, between=lambda: None, **options):
-    """Send large signals until one is refused, and return how many were accepted, and the limit."""
-    for count in range(70):
-        try:
-            handle.send(name, "x" * 260_000, **options)
-        except raftq.Overloaded as error:
-            return count, error.limit_name
-        between()
-    return 70, ""
 
 
 def test_send_is_refused_while_the_inbox_is_full(jobs, order, impatient):

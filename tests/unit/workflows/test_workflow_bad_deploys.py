@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
-from tests.unit.workflows.test_workflow_compatibility import deploy, pass_an_hour
+from tests.unit.workflows.deploys import deploy, pass_an_hour
 
 import raftq
 

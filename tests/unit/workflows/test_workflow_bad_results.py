@@ -1,7 +1,7 @@
 """A wrong result from another program is a failure. Only a result of another release needs other code."""
 
 import pytest
-from tests.unit.workflows.test_workflow_compatibility import deploy
+from tests.unit.workflows.deploys import deploy
 
 import raftq
 

@@ -4,8 +4,8 @@ import asyncio
 from unittest import mock
 
 import pytest
-from tests.unit.workflows.test_workflow_compatibility import deploy
-from tests.unit.workflows.test_workflow_operations import problems
+from tests.unit.workflows.deploys import deploy
+from tests.unit.workflows.reported_problems import problems
 
 import raftq
 from raftq.client.sync_client import bridge_of

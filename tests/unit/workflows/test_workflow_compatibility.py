@@ -4,25 +4,14 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from tests.unit.workflows.deploys import deploy, pass_an_hour
 
 import raftq
 from raftq.testing.clock import settle
 
 
-def deploy(app, function, *, is_job=False, **options):
-    app.functions.pop("/shop/order", None)
-    return (app.job if is_job else app.workflow)(name="order", **options)(function)
-
-
 def check(app, function, handle):
     deploy(app, function).job(id=handle.id).check()
-
-
-def pass_an_hour(jobs):
-    """Let a worker try now, and again after an hour. The tries in between would only slow the test down."""
-    jobs.advance()
-    jobs.queue.clock.jump(3_600_000)
-    jobs.advance()
 
 
 def fraud_check(log, release):

@@ -6,7 +6,7 @@ import msgspec
 import pydantic
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
-from tests.unit.workflows.test_workflow_forks import Shop, run
+from tests.unit.workflows.forkable_shop import Shop, run
 
 import raftq
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
+from tests.unit.workflows.forkable_shop import Shop, run
 
 import raftq
 from raftq.wire.journal.forks import fork_command
@@ -12,26 +13,6 @@ from raftq.wire.workflows import ForkWorkflowRequest
 from raftq.workflows import runner
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows import actions as verbs
-
-
-class Shop:
-    """Steps that log their idempotency keys, and fail while their names are in ``broken``."""
-
-    def __init__(self):
-        self.broken, self.calls = set(), []
-
-    def call(self, name: str) -> str:
-        self.calls.append((name, raftq.current_step().key))
-        if name in self.broken:
-            raise OSError(name)
-        return name
-
-    def undo(self, name: str) -> None:
-        self.call(f"undo {name}")
-
-    @property
-    def names(self):
-        return [name for name, _ in self.calls]
 
 
 @pytest.fixture
@@ -47,11 +28,6 @@ def order(app, shop):
         flow.step(shop.call, "ship")
 
     return order
-
-
-def run(jobs, handle):
-    jobs.advance("1s")
-    return handle
 
 
 # --- one successor ------------------------------------------------------------------------------

@@ -1,15 +1,12 @@
 """What an operator sees of workflows: those that are stuck, and their timers."""
 
 import pytest
+from tests.unit.workflows.reported_problems import problems
 
 import raftq
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-
-
-def problems(app):
-    return [it for it in app.client.problems() if it.kind in ("code_mismatch", "workflows_blocked")]
 
 
 def dead_letter(app, tasks, function):

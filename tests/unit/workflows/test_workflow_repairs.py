@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.unit.workflows.test_workflow_compatibility import deploy, pass_an_hour
-from tests.unit.workflows.test_workflow_forks import Shop, run
+from tests.unit.workflows.deploys import deploy, pass_an_hour
+from tests.unit.workflows.forkable_shop import Shop, run
 
 import raftq
 from raftq.workflows import endings, runner

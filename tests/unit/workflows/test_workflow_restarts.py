@@ -1,7 +1,7 @@
 """A workflow that restarts keeps accepting requests, and says so if it cannot."""
 
 import pytest
-from tests.unit.workflows.test_signal_states import flood
+from tests.unit.workflows.signal_flood import flood
 
 import raftq
 from raftq.workflows.journal import Journal

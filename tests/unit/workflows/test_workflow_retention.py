@@ -1,7 +1,7 @@
 """What unfinished work needs outlasts its ``keep``, and is deleted afterwards."""
 
 import pytest
-from tests.unit.workflows.test_workflow_forks import Shop
+from tests.unit.workflows.forkable_shop import Shop
 
 import raftq
 

@@ -10,7 +10,7 @@ from tests.support.state_machine.doc_table import DocTable
 from tests.support.state_machine.machine_pair import Pair
 from tests.support.state_machine.moves import Cut, cut
 from tests.support.state_machine.task_table import START_MS
-from tests.unit.core.handlers.test_state_import import full
+from tests.unit.core.handlers.import_states import full
 
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError

@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 from tests.support.state_machine import moves
+from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import modify
-from tests.unit.core.handlers.test_state_import import cut, fresh, full, refused
+from tests.unit.core.handlers.import_states import fresh, full, refused
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import state_import

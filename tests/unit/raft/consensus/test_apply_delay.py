@@ -2,7 +2,7 @@
 
 import pytest
 from tests.support.virtual.held_disk import HeldDisk
-from tests.unit.raft.consensus.test_pysyncobj_core import Owner
+from tests.unit.raft.consensus.core_owner import Owner
 
 from raftq_cluster.backends.raft.pacing import (
     APPLY_EVERY_S,

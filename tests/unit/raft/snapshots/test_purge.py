@@ -8,7 +8,8 @@ import pytest
 from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import put
-from tests.unit.raft.values.test_values_on_disk import (
+from tests.unit.raft.snapshots.purging import purged, run
+from tests.unit.raft.values.disk_node import (
     IDS,
     delete,
     files_of,
@@ -41,21 +42,6 @@ async def node_with_deleted_task() -> RaftNode:
 def places_of_erased(node: RaftNode) -> set[str]:
     disk = node.disk
     return {path.parent.name for path in disk.paths() if value_of(ERASED) in disk.content(path)}
-
-
-async def run(node: RaftNode, purge: "asyncio.Future[None]", turns: int = 500) -> None:
-    """Let the loop run until the purge has ended, with the work of a second in every fifth turn."""
-    for turn in range(turns):
-        if purge.done():
-            return
-        if turn % 5 == 0:
-            running(node)._run_periodic_checks()
-        await asyncio.sleep(0)
-
-
-async def purged(node: RaftNode) -> None:
-    await run(node, purge := asyncio.ensure_future(node.backend.purge()))
-    purge.result()
 
 
 async def test_purge_removes_deleted_task_from_all_files_of_idle_node() -> None:

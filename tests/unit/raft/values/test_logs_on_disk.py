@@ -13,8 +13,8 @@ from tests.support.virtual.raft_cluster import RaftCluster, until
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import put, take
 from tests.support.virtual.snapshot_pair import Follower
-from tests.unit.raft.snapshots.test_purge import purged
-from tests.unit.raft.values.test_values_on_disk import running, settle, snapshot
+from tests.unit.raft.snapshots.purging import purged
+from tests.unit.raft.values.disk_node import running, settle, snapshot
 
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.raft.salvage import salvage

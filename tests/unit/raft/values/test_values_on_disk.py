@@ -4,18 +4,29 @@ import asyncio
 import errno
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from pathlib import Path
 from random import Random
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
-from tests.support.state_machine.task_table import configure, header
+from tests.support.state_machine.task_table import header
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
 from tests.support.virtual.raft_cluster import until
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put, take
+from tests.unit.raft.values.disk_node import (
+    IDS,
+    VALUE_BYTES,
+    delete,
+    files_of,
+    fill,
+    running,
+    settle,
+    snapshot,
+    value_of,
+    values_of,
+)
 
 from raftq_cluster.backends import lasting_failure
 from raftq_cluster.backends.api import DAMAGED, SAME, BackendError
@@ -36,54 +47,10 @@ from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
 
-VALUE_BYTES = 1_000
-IDS = [f"t{number}" for number in range(20)]
-FIFO = configure("/q", order="fifo")
-
 
 @pytest.fixture(autouse=True)
 def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(value_files, "MAX_FILE_BYTES", 5 * VALUE_BYTES)
-
-
-def value_of(id_: str) -> bytes:
-    return Random(id_).randbytes(VALUE_BYTES)
-
-
-def running(node: RaftNode) -> Any:
-    return node.backend._node
-
-
-def files_of(node: RaftNode) -> list[Path]:
-    return sorted(path for path in node.disk.paths() if path.suffix == ".val")
-
-
-async def settle(node: RaftNode, ticks: int = 1) -> None:
-    """Run the work of each second until it has finished."""
-    workers = (running(node)._spiller, running(node)._compactor)
-    for _ in range(ticks):
-        running(node)._run_periodic_checks()
-        await node.until(lambda: all(worker._task is None for worker in workers))
-
-
-async def fill(node: RaftNode) -> None:
-    await node.do(FIFO, *[put(id_, value=value_of(id_)) for id_ in IDS])
-    await settle(node)
-
-
-async def snapshot(node: RaftNode) -> None:
-    await node.do(op.Tick())
-    running(node)._compactor.request_snapshot()
-    await settle(node, 2)
-
-
-async def values_of(node: RaftNode) -> dict[str, bytes]:
-    result = await node.backend.read(Tasks("/q", "", (), 100, omit_values=False))
-    return {row.id: row.data for row in result.value}
-
-
-async def delete(node: RaftNode, ids: list[str]) -> None:
-    await node.do(*[drop(id_, 0) for id_ in ids])
 
 
 @pytest_asyncio.fixture

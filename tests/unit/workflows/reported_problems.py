@@ -1,0 +1,5 @@
+"""Read the problems that a node reports about workflows."""
+
+
+def problems(app):
+    return [it for it in app.client.problems() if it.kind in ("code_mismatch", "workflows_blocked")]
