@@ -52,7 +52,7 @@ class Run:
             await self._run()
         except Exception as error:  # noqa: BLE001 - uncaught, it would exit with the code of a violation
             say(traceback.format_exc())
-            self._setup.broken.append(f"{HARNESS_ERROR}{error!r}")
+            self._setup.findings.append(f"{HARNESS_ERROR}{error!r}")
 
     async def _run(self) -> None:
         options = self._options
@@ -61,11 +61,11 @@ class Run:
             self.network_name = "PostgreSQL"
             await PostgresRun(options, self._folder, self.results, say, self.timeline).run()
             return
-        places = [f"n{n + 1}" for n in range(options.nodes)] + [f"s{n + 1}" for n in range(SPARES)]
-        network = await choose_network(places, say, proxies=options.proxies)
+        hosts = [f"n{n + 1}" for n in range(options.nodes)] + [f"s{n + 1}" for n in range(SPARES)]
+        network = await choose_network(hosts, say, proxies=options.proxies)
         self.network_name = network.name
-        disks.remove_left()
-        has_disks = disks.can_be_mounted(self._folder)
+        disks.remove_leftovers()
+        has_disks = disks.can_mount(self._folder)
         names = options.fault_names()
         if not has_disks and (skipped := NEEDS_DISKS.intersection(names)):
             say(f"leaving out {', '.join(sorted(skipped))}: mounting a tmpfs needs root")
@@ -79,13 +79,13 @@ class Run:
             if isinstance(network, Namespaces):
                 network.enter()
             cluster = ChaosCluster(
-                self._folder, network, places, options.nodes, self._report,
+                self._folder, network, hosts, options.nodes, self._report,
                 has_disks=has_disks, mutant=options.mutant,
             )  # fmt: skip
             await cluster.start_all()
             watch = asyncio.create_task(cluster.watch())
             sampling = asyncio.create_task(self.timeline.sample(cluster.processes))
-            async with balanced(self._folder, network, places if options.balancer else ()) as urls:
+            async with balanced(self._folder, network, hosts if options.balancer else ()) as urls:
                 await self._rounds(cluster, names, urls)
             sampling.cancel()
             watch.cancel()
@@ -100,13 +100,13 @@ class Run:
             self._report(f"{HARNESS_ERROR}no fault was injected; give more --minutes")
 
     def _has_findings(self) -> bool:
-        return any(result.broken for result in self.results)
+        return any(result.findings for result in self.results)
 
     def _report(self, sentence: str) -> None:
         if self._round is not None:
             self._round.report(sentence)
         else:  # no fault was injected yet, so the likely cause is this machine: a port in use, say
-            self._setup.broken.append(HARNESS_ERROR + sentence.removeprefix(HARNESS_ERROR))
+            self._setup.findings.append(HARNESS_ERROR + sentence.removeprefix(HARNESS_ERROR))
 
     async def _rounds(self, cluster: ChaosCluster, names: list[str], urls: list[str]) -> None:
         options = self._options
@@ -154,7 +154,7 @@ def main() -> int:
     else:
         say(f"\nlogs, histories and data directories are in {folder}")
         say(f"repeat the run: {options.command()}")
-        if run.results[-1].broken and run.results[-1].number and options.backend == "raft":
+        if run.results[-1].findings and run.results[-1].number and options.backend == "raft":
             say(f"repeat only the last round: {options.command(run.results[-1].number)}")
     return html_report.publish(
         options.report, "raftq chaos test", conclusion, statistics, run.timeline

@@ -18,17 +18,17 @@ _PUBLISHED: Final = Path(__file__).parents[2] / "deploy/haproxy.cfg"
 _PROTOCOLS: Final = {"bind :7979": TEXT, "bind :7677": HTTP}
 
 
-def configuration(network: Network, places: Sequence[str], ports: dict[str, int]) -> str:
+def configuration(network: Network, hosts: Sequence[str], ports: dict[str, int]) -> str:
     """Return the published ``haproxy.cfg`` with other addresses. ``ports`` has the balancer's port for each protocol."""
     lines = []
     for line in map(str.strip, _PUBLISHED.read_text("utf-8").splitlines()):
         if line.startswith("bind "):
             protocol = _PROTOCOLS[line]
             lines.append(f"bind 127.0.0.1:{ports[protocol]}")
-            for place in places:
-                host, port = network.client_address(place, protocol)
-                _, check_port = network.client_address(place, HTTP)
-                lines.append(f"server {place} {host}:{port} port {check_port}")
+            for host in hosts:
+                ip, port = network.client_address(host, protocol)
+                _, check_port = network.client_address(host, HTTP)
+                lines.append(f"server {host} {ip}:{port} port {check_port}")
         elif not line.startswith("server "):
             lines.append(line)
     return "\n".join(lines) + "\n"
@@ -36,14 +36,14 @@ def configuration(network: Network, places: Sequence[str], ports: dict[str, int]
 
 @asynccontextmanager
 async def balanced(
-    folder: Path, network: Network, places: Sequence[str]
+    folder: Path, network: Network, hosts: Sequence[str]
 ) -> AsyncIterator[list[str]]:
-    """Run HAProxy where the clients are, and yield a URL for each app. Without ``places``, do nothing."""
-    if not places:
+    """Run HAProxy where the clients are, and yield a URL for each app. Without ``hosts``, do nothing."""
+    if not hosts:
         yield []
         return
     ports = dict(zip((TEXT, HTTP), free_ports(2), strict=True))
-    (config := folder / "haproxy.cfg").write_text(configuration(network, places, ports))
+    (config := folder / "haproxy.cfg").write_text(configuration(network, hosts, ports))
     program = shutil.which("haproxy") or Path(sys.prefix) / "bin" / "haproxy"
     libraries = os.pathsep.join(map(str, _UNPACKED.glob("usr/lib/*-linux-*")))
     with (folder / "haproxy.log").open("ab") as log:

@@ -19,7 +19,7 @@ _PIECE_BYTES: Final = 1 << 20
 _NAME: Final = "raftq-chaos-"
 
 
-def remove_left() -> None:
+def remove_leftovers() -> None:
     """Unmount the disks of runs that are gone; their directories stay, empty."""
     for line in Path("/proc/mounts").read_text().splitlines() if os.geteuid() == 0 else ():
         name, mount, *_ = line.split()
@@ -29,7 +29,7 @@ def remove_left() -> None:
             subprocess.run(["umount", "--lazy", path], check=False, capture_output=True)
 
 
-def can_be_mounted(folder: Path) -> bool:
+def can_mount(folder: Path) -> bool:
     """Try whether a disk can be mounted here."""
     trial = Disk(folder / "trial-disk", folder / "trial", is_mounted=True)
     try:
@@ -118,6 +118,6 @@ class Disk:
             if error.errno != errno.ENOSPC:
                 raise
 
-    def drain(self) -> None:
+    def remove_ballast(self) -> None:
         """Give the space back."""
         self._ballast.unlink(missing_ok=True)

@@ -70,12 +70,12 @@ def guarantee_of(violation: str, guarantees: Sequence[Guarantee] = GUARANTEES) -
 
 def violations_of(results: Sequence[Result]) -> list[str]:
     """Return the findings that are raftq's fault."""
-    return [it for result in results for it in result.broken if not it.startswith(HARNESS_ERROR)]
+    return [it for result in results for it in result.findings if not it.startswith(HARNESS_ERROR)]
 
 
 def errors_of(results: Sequence[Result]) -> list[str]:
     """Return the findings that are the harness's fault."""
-    return [it for result in results for it in result.broken if it.startswith(HARNESS_ERROR)]
+    return [it for result in results for it in result.findings if it.startswith(HARNESS_ERROR)]
 
 
 def verdict_of(results: Sequence[Result]) -> Verdict:

@@ -59,7 +59,7 @@ class WallClock:
         return lambda: time_ns() + self.offset_ns()
 
 
-def end_with_parent() -> None:
+def exit_with_parent() -> None:
     """End at once when the run has ended without ending us: no node outlives it."""
     parent = os.getppid()
 
@@ -112,7 +112,7 @@ def main() -> None:
     if namespace := os.environ.get(NAMESPACE):
         enter(namespace)  # before there are other threads, which would stay where they are
     tune_memory()  # or these two threads would add malloc arenas, which a real node lacks
-    end_with_parent()
+    exit_with_parent()
     report_objects()
     if path := os.environ.get(CLOCK):
         time_ns = WallClock(Path(path)).shifted(time.time_ns)

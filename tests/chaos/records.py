@@ -12,7 +12,7 @@ def write(history: History, path: Path) -> None:
     with path.open("w", encoding="utf-8") as file:
         for call in history.calls:
             file.write(json.dumps(_line(call), default=_plain) + "\n")
-        for row in history.left.values():
+        for row in history.final_tasks.values():
             file.write(json.dumps({"left": row}, default=_plain) + "\n")
         for kind, records in (("register", history.registers), ("small", history.small_queues)):
             for name, steps in records.items():

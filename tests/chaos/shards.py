@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import raftq
 from tests.chaos.networks.api import TEXT
-from tests.chaos.networks.namespaces import Namespaces, can_be_made
+from tests.chaos.networks.namespaces import Namespaces, why_unavailable
 from tests.chaos.raftqd import NAMESPACE
 from tests.support.processes.node import NodeProcess
 
@@ -44,13 +44,13 @@ class Member(NamedTuple):
 
     id: str
     shard: str
-    place: str
     host: str
+    ip: str
     more: int  # is added to its ports
 
     def at(self, port: int) -> str:
         """Give the address of one of its ports, as HOST:PORT."""
-        return f"{self.host}:{port + self.more}"
+        return f"{self.ip}:{port + self.more}"
 
 
 class Load:
@@ -128,15 +128,15 @@ class Shards:
 
     def __init__(self, folder: Path, network: Namespaces) -> None:
         self.members = {
-            f"{shard}-{place}": Member(
-                f"{shard}-{place}",
+            f"{shard}-{host}": Member(
+                f"{shard}-{host}",
                 shard,
-                place,
-                network.client_address(place, TEXT)[0],
-                SECOND if (shard, place) == ("mail", "m3") else 0,
+                host,
+                network.client_address(host, TEXT)[0],
+                SECOND if (shard, host) == ("mail", "m3") else 0,
             )
-            for shard, places in SHARDS.items()
-            for place in places
+            for shard, hosts in SHARDS.items()
+            for host in hosts
         }
         self._folder, self._network = folder, network
         self._file = folder / "shards.toml"
@@ -162,7 +162,7 @@ class Shards:
             self._folder / member.id, *flags, "--node-id", member.id, "--insecure",
             "--http", member.at(HTTP), "--text", member.at(TEXT_PORT), "--peer", member.at(PEER),
             "--shards", str(self._file), "--shard", member.shard,
-            env={NAMESPACE: self._network.namespace(member.place)}, program=PROGRAM,
+            env={NAMESPACE: self._network.namespace(member.host)}, program=PROGRAM,
         )  # fmt: skip
 
     async def start(self, *ids: str) -> None:
@@ -275,10 +275,10 @@ async def observed(loads: Sequence[Load]) -> AsyncIterator[None]:
 
 async def main() -> int:
     """Make the machines, and run the trial in the place of the clients."""
-    if why := await can_be_made():
+    if why := await why_unavailable():
         print(f"network namespaces cannot be made: {why}", file=sys.stderr)  # noqa: T201
         return 2
-    network = Namespaces(sorted({place for places in SHARDS.values() for place in places}))
+    network = Namespaces(sorted({host for hosts in SHARDS.values() for host in hosts}))
     try:
         await network.open()
         network.enter()

@@ -40,7 +40,7 @@ def environment() -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def why_no_namespaces() -> str:
-    return asyncio.run(namespaces.can_be_made())
+    return asyncio.run(namespaces.why_unavailable())
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_remove_left_unmounts_disks_of_killed_run(tmp_path: Path) -> None:
     )
     subprocess.run([sys.executable, "-c", leave, tmp_path], env=environment(), check=False)
     assert os.path.ismount(tmp_path / "a disk")
-    disks.remove_left()
+    disks.remove_leftovers()
     assert not os.path.ismount(tmp_path / "a disk")
 
 
@@ -180,7 +180,7 @@ def test_disk_has_space_again_after_drain(tmp_path: Path) -> None:
         disk.fill()
         with pytest.raises(OSError, match="No space left"):
             (disk.data_dir / "file").write_bytes(bytes(1 << 20))
-        disk.drain()
+        disk.remove_ballast()
         (disk.data_dir / "file").write_bytes(bytes(1 << 20))
         disk.keep()
     finally:
@@ -203,5 +203,5 @@ def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
 
 
 def require_mounts(folder: Path) -> None:
-    if not disks.can_be_mounted(folder):
+    if not disks.can_mount(folder):
         requirements.missing("the privilege to mount", "sudo scripts/test --all")

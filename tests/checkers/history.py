@@ -35,10 +35,10 @@ class Call:
 
 @dataclass(slots=True)
 class History:
-    """One run. ``left`` is what a final linearizable listing had, by id."""
+    """One run. ``final_tasks`` is what a final linearizable listing had, by id."""
 
     calls: list[Call] = field(default_factory=list)
-    left: dict[str, TaskRow] = field(default_factory=dict)
+    final_tasks: dict[str, TaskRow] = field(default_factory=dict)
     registers: dict[str, list[tuple[int, int, Any]]] = field(default_factory=dict)
     small_queues: dict[str, list[tuple[int, int, Any]]] = field(default_factory=dict)
     clock_spread_ns: int = 0  # the largest difference between two nodes' wall clocks

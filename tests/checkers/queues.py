@@ -28,10 +28,10 @@ def links(history: History) -> Iterator[str]:
     for call in history.done("claim"):
         for row in made(call):
             for id_ in waits.get(row.id, ()):
-                if id_ in history.left or ends.get(id_, 0) > call.index:
+                if id_ in history.final_tasks or ends.get(id_, 0) > call.index:
                     yield f"claimed too early: {row.id} was claimed at entry {call.index}, before the end of {id_}"
-    for row in history.left.values():
-        if row.after and not any(id_ in history.left for id_ in row.after.split()):
+    for row in history.final_tasks.values():
+        if row.after and not any(id_ in history.final_tasks for id_ in row.after.split()):
             yield f"blocked forever: {row.id} waits for {row.after}, which is gone"
 
 

@@ -35,10 +35,10 @@ def violations(
     """
     rows = History(
         calls=[call for call in history.calls if call.kind not in _TASKQ],
-        left=history.left,
+        final_tasks=history.final_tasks,
         clock_spread_ns=history.clock_spread_ns,
     )
-    everything = History(calls=list(_translated(history)), left=history.left)
+    everything = History(calls=list(_translated(history)), final_tasks=history.final_tasks)
     for check in _OF_ALL if is_listed else ():
         yield from check(everything)
     for check in _OF_ROWS:
@@ -93,7 +93,7 @@ def whole(history: History) -> Iterator[str]:
         for value in _values(call):
             if not is_whole(value):
                 yield f"corrupt value: {call.client} was given {value[:60]!r}"
-    for row in history.left.values():
+    for row in history.final_tasks.values():
         if not (tasks.is_of_a_group(row) or is_whole(row.data)):
             yield f"corrupt value: {row.id} has {row.data[:60]!r}"
 
@@ -110,7 +110,7 @@ def _values(call: Call) -> Iterator[bytes]:
 
 def _translated(history: History) -> Iterator[Call]:
     """TaskQ's calls in the words of the others."""
-    ids = {tasks.tag_of(row): row.id for row in history.left.values()}
+    ids = {tasks.tag_of(row): row.id for row in history.final_tasks.values()}
     for call in history.calls:
         if isinstance(call.outcome, Claimed):
             ids.update((tasks.tag_of(row), row.id) for row in call.outcome.tasks)

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from prometheus_client.parser import text_string_to_metric_families
 
 import raftq
-from tests.chaos.cluster import ASK_S, ChaosCluster
+from tests.chaos.cluster import REQUEST_TIMEOUT_S, ChaosCluster
 from tests.chaos.networks.api import HTTP
 from tests.chaos.timeline import DESCRIPTORS, DISK, MEMORY, MIB, THREADS, usage
 from tests.soak.application import REPORT_S
@@ -99,7 +99,9 @@ class Sampler:
         used = usage(pid, data_dir) | self._objects_of(pid)
         with suppress(OSError, HTTPException):  # a fault is on
             used[HISTORY] = (data_dir / "history" / "history.sqlite").stat().st_size / MIB
-            with urllib.request.urlopen(f"http://{address}/metrics", timeout=ASK_S) as response:
+            with urllib.request.urlopen(
+                f"http://{address}/metrics", timeout=REQUEST_TIMEOUT_S
+            ) as response:
                 lines = response.read().decode().splitlines()
             wanted = "\n".join(line for line in lines if line.partition("{")[0] in _GAUGES)
             for family in text_string_to_metric_families(wanted):

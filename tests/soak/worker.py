@@ -2,9 +2,9 @@
 
 import os
 
-from tests.chaos.raftqd import end_with_parent, report_objects
+from tests.chaos.raftqd import exit_with_parent, report_objects
 from tests.soak.application import Shop
 
-end_with_parent()
+exit_with_parent()
 report_objects()
 app = Shop(os.environ["SOAK_APP"]).app

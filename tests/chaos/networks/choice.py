@@ -3,16 +3,16 @@
 from collections.abc import Callable
 
 from tests.chaos.networks.api import Network
-from tests.chaos.networks.namespaces import Namespaces, can_be_made
+from tests.chaos.networks.namespaces import Namespaces, why_unavailable
 from tests.chaos.networks.proxies import Proxies
 
 
 async def choose_network(
-    places: list[str], say: Callable[[str], None], *, proxies: bool = False
+    hosts: list[str], say: Callable[[str], None], *, proxies: bool = False
 ) -> Network:
     """Return network namespaces, or TCP proxies if they are asked for or namespaces are unavailable."""
-    why_not = "--proxies" if proxies else await can_be_made()
+    why_not = "--proxies" if proxies else await why_unavailable()
     if why_not:
         say(f"using TCP proxies instead of network namespaces ({why_not})")
-        return Proxies(places)
-    return Namespaces(places)
+        return Proxies(hosts)
+    return Namespaces(hosts)

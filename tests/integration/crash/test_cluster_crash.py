@@ -17,5 +17,5 @@ async def test_cluster_crashes_lose_duplicate_or_resurrect_no_task(
 ) -> None:
     rounds = ClusterRounds(tmp_path, nodes, nodes, "--snapshot-bytes", "65536")
     load = await rounds.run(ROUNDS)
-    assert load.broken == []
+    assert load.findings == []
     assert len(set(rounds.done)) == ROUNDS

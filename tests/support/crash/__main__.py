@@ -39,9 +39,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="raftq-crash-") as directory:
         rounds = ClusterRounds(Path(directory), options.nodes, options.seed, *flags)
         load = asyncio.run(rounds.run(options.rounds))
-    say("".join(f"{sentence}\n" for sentence in load.broken[:50]))
+    say("".join(f"{sentence}\n" for sentence in load.findings[:50]))
     say(f"{options.rounds} faults in {time.monotonic() - began:.0f} s: {load.summary()}\n")
-    return 1 if load.broken else 0
+    return 1 if load.findings else 0
 
 
 sys.exit(main())

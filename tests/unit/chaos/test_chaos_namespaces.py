@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from tests.chaos.networks import namespaces
-from tests.chaos.networks.api import Slow
+from tests.chaos.networks.api import Impairment
 from tests.chaos.networks.namespaces import Namespaces
 
 pytestmark = pytest.mark.asyncio
@@ -52,7 +52,7 @@ async def test_set_cuts_is_not_undone_by_slow_earlier_call(kernel: Kernel) -> No
 
 async def test_set_slow_does_not_restore_healed_cut(kernel: Kernel) -> None:
     network = Namespaces(["n1", "n2"])
-    lossy = network.set_slow({"n2": Slow(loss_percent=2)})
+    lossy = network.set_slow({"n2": Impairment(loss_percent=2)})
     await both(kernel, network.set_cuts([("n1", "n2")]), lossy)
     assert "10.77.0.11" in kernel.rules["n2"]
     assert "< 2 drop" in kernel.rules["n2"]

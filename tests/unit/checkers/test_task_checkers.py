@@ -47,8 +47,8 @@ def read(rows, began=30, index=8):
     return Call("r", "read", began, None, (), began + 1, DONE, index, rows, "n2", 1)
 
 
-def found(check, *calls, left=(), **fields):
-    history = History(list(calls), {row.id: row for row in left}, **fields)
+def found(check, *calls, final_tasks=(), **fields):
+    history = History(list(calls), {row.id: row for row in final_tasks}, **fields)
     return [sentence.partition(":")[0] for sentence in check(history)]
 
 
@@ -69,13 +69,13 @@ def test_checkers_accept_valid_history():
 
 def test_total_queue_reports_lost_acknowledged_task():
     assert found(total_queue, insert()) == ["lost"]
-    assert found(total_queue, insert(), left=[ROW]) == []
+    assert found(total_queue, insert(), final_tasks=[ROW]) == []
 
 
 def test_total_queue_reports_lost_task_that_was_committed_by_sql():
     committed = Call("p", SQL_INSERT, 1, tags=("v1",), status=DONE, outcome=("a",))
     assert found(total_queue, committed) == ["lost"]
-    assert found(total_queue, committed, left=[ROW]) == []
+    assert found(total_queue, committed, final_tasks=[ROW]) == []
 
 
 def test_total_queue_accepts_missing_task_after_unknown_delete():
@@ -83,21 +83,21 @@ def test_total_queue_accepts_missing_task_after_unknown_delete():
 
 
 def test_total_queue_reports_never_inserted_task():
-    assert found(total_queue, left=[ROW]) == ["unexpected"]
-    assert found(total_queue, insert(status=UNKNOWN), left=[ROW]) == []
+    assert found(total_queue, final_tasks=[ROW]) == ["unexpected"]
+    assert found(total_queue, insert(status=UNKNOWN), final_tasks=[ROW]) == []
 
 
 def test_total_queue_reports_deleted_task_that_returned():
-    assert found(total_queue, insert(), delete(), left=[HELD]) == ["resurrected"]
+    assert found(total_queue, insert(), delete(), final_tasks=[HELD]) == ["resurrected"]
 
 
 def test_refused_reports_rejected_insert_that_was_applied():
-    assert found(refused, insert(status=REFUSED), left=[ROW]) == ["failed request applied"]
-    assert found(refused, insert(status=UNKNOWN), left=[ROW]) == []
+    assert found(refused, insert(status=REFUSED), final_tasks=[ROW]) == ["failed request applied"]
+    assert found(refused, insert(status=UNKNOWN), final_tasks=[ROW]) == []
 
 
 def test_done_once_reports_insert_applied_twice():
-    assert found(done_once, insert(), left=[ROW, ROW._replace(id="b")]) == ["applied twice"]
+    assert found(done_once, insert(), final_tasks=[ROW, ROW._replace(id="b")]) == ["applied twice"]
 
 
 def test_done_once_requires_same_retry_response_except_values():
@@ -149,7 +149,7 @@ def test_serials_requires_ids_to_increase_with_log():
 def test_checkers_report_settled_task_that_returned():
     assert found(total_queue, insert(), settle()) == []
     assert found(total_queue, insert(), settle(status=UNKNOWN)) == []
-    assert found(total_queue, insert(), settle(), left=[HELD]) == ["resurrected"]
+    assert found(total_queue, insert(), settle(), final_tasks=[HELD]) == ["resurrected"]
     assert found(completed, settle(), read([HELD])) == ["resurrected"]
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.core.outcomes import Claimed, Renewed, TaskRow
 from tests.checkers.history import DONE
-from tests.workloads.client import Client, DocumentClient, Surroundings
+from tests.workloads.client import Client, ClientContext, DocumentClient
 from tests.workloads.drivers import Refusal
 from tests.workloads.text import Numbered, TaskQ
 from tests.workloads.values import value_of
@@ -45,7 +45,7 @@ class Tagging(DocumentClient):
     def queue(self) -> str:
         """Any queue of its dialect."""
         names = (SHARED, OTHER) if self.driver.dialect == "entroq" else QUEUES
-        return self.run_of.prefix + self.rng.choice(names)
+        return self.context.prefix + self.rng.choice(names)
 
     def insert(self, tag: str) -> dict[str, Any]:
         """A task with this tag, of any size, sometimes for later."""
@@ -70,7 +70,7 @@ class Producer(Tagging):
                 part["id"] = self.new_key()
             last["after"] = [part["id"] for part in others]
         document = {"claimant": self.name, "inserts": inserts}
-        await self.call("modify", document, tags=tags, keyed=0.75)
+        await self.call("modify", document, tags=tags, key_probability=0.75)
 
 
 class LargeProducer(Tagging):
@@ -82,9 +82,9 @@ class LargeProducer(Tagging):
         if self._tags and self.rng.random() > LARGE_SHARE:
             return
         tag, padding = self.new_tag(), "." * self.rng.choice(_LARGE_SIZES)
-        part = {"queue": self.run_of.prefix + LIMITED, "value": value_of(tag, padding)}
+        part = {"queue": self.context.prefix + LIMITED, "value": value_of(tag, padding)}
         document = {"claimant": self.name, "inserts": [part]}
-        await self.call("modify", document, tags=(tag,), keyed=0.75, wait_s=_LARGE_WAIT_S)
+        await self.call("modify", document, tags=(tag,), key_probability=0.75, wait_s=_LARGE_WAIT_S)
 
 
 class Worker(Tagging):
@@ -104,7 +104,7 @@ class Worker(Tagging):
             document["limit"] = self.rng.choice((1, 1, 1, 3))
         if self.wait_ms:
             document["wait_ms"] = self.wait_ms
-        call = await self.call("claim", document, keyed=0.4, wait_s=self.wait_ms / 1_000)
+        call = await self.call("claim", document, key_probability=0.4, wait_s=self.wait_ms / 1_000)
         if call.status == DONE and isinstance(call.outcome, Claimed):
             for row in call.outcome.tasks:
                 await self.work_on(row, lease_ms)
@@ -138,13 +138,13 @@ class Worker(Tagging):
             document["changes"] = [target | change]
         if not self.has_keys:
             target["queue"] = row.queue
-        await self.call("modify", document, tags=tags, keyed=0.7)
+        await self.call("modify", document, tags=tags, key_probability=0.7)
 
     async def _renew(self, row: TaskRow, lease_ms: int) -> int | None:
         """Hold it for longer, and give its version; None where it is held no more, or nobody knows."""
         target = {"id": row.id, "version": row.version}
         document = {"claimant": self.name, "tasks": [target], "lease_ms": lease_ms}
-        call = await self.call("renew", document, keyed=0.5)
+        call = await self.call("renew", document, key_probability=0.5)
         if isinstance(call.outcome, Renewed) and call.outcome.renewed:
             return call.outcome.renewed[0].version
         return None
@@ -162,21 +162,21 @@ class Reader(Tagging):
     think_s = 0.4
 
     async def step(self) -> None:
-        self.choose(other=True)
+        self.choose_node(other=True)
         await self.call("tasks", {"queue": self.queue(), "limit": 20})
 
 
 class TaskQClient(Client):
     """A client of TaskQ's verbs: what has no key is asked once."""
 
-    def __init__(self, run: Surroundings, name: str, rng: Random, driver: TaskQ) -> None:
+    def __init__(self, run: ClientContext, name: str, rng: Random, driver: TaskQ) -> None:
         super().__init__(run, name, rng)
         self.driver = driver
 
     @property
     def queue(self) -> str:
         """The one queue of such clients."""
-        return self.run_of.prefix + NUMBERED
+        return self.context.prefix + NUMBERED
 
     async def close(self) -> None:
         """Close its connection."""
@@ -192,7 +192,9 @@ class TaskQProducer(TaskQClient):
         self._tags += 1
         tag = f"{self.name}.{self._tags}"
         call = self.begin("enq", (tag,), self.queue)
-        response = await self.driver.enq(self.choose(), self.queue, value_of(tag, "taskq").encode())
+        response = await self.driver.enq(
+            self.choose_node(), self.queue, value_of(tag, "taskq").encode()
+        )
         self.end(call, response, self.driver.dialect)
         if response.status != DONE:
             self._node = ""
@@ -203,7 +205,7 @@ class TaskQWorker(TaskQClient):
 
     async def step(self) -> None:
         call = self.begin("deq", operation=self.queue)
-        response = await self.driver.deq(self.choose(), self.queue)
+        response = await self.driver.deq(self.choose_node(), self.queue)
         self.end(call, response, self.driver.dialect)
         if response.status != DONE:
             self._node = ""
@@ -215,5 +217,5 @@ class TaskQWorker(TaskQClient):
             return
         task: Numbered = response.outcome
         call = self.begin("ack", operation=task)
-        response = await self.driver.ack(self.choose(), task)
+        response = await self.driver.ack(self.choose_node(), task)
         self.end(call, response, self.driver.dialect)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from raftq_cluster.core.outcomes import Claimed, Modified
 from tests.checkers.history import DONE, REFUSED
 from tests.checkers.linearizability import FOREVER_NS
-from tests.workloads.client import DocumentClient, Surroundings
+from tests.workloads.client import ClientContext, DocumentClient
 from tests.workloads.drivers import Driver, Response
 
 LONG_MS: Final = 3_600_000
@@ -20,7 +20,7 @@ Step = tuple[Any, bool] | None
 """What was asked and answered, and whether that is known; None: nothing was done."""
 
 
-class Shared:
+class SharedTarget:
     """What a group of clients works on at the moment."""
 
     def __init__(self, prefix: str) -> None:
@@ -43,15 +43,15 @@ class Small(DocumentClient):
     think_s = 0.3
 
     def __init__(
-        self, run: Surroundings, name: str, rng: Random, driver: Driver, shared: Shared
+        self, run: ClientContext, name: str, rng: Random, driver: Driver, shared: SharedTarget
     ) -> None:
         super().__init__(run, name, rng, driver)
         self.shared = shared
 
-    async def once(self, verb: str, document: dict[str, Any]) -> Response:
+    async def call_once(self, verb: str, document: dict[str, Any]) -> Response:
         """One attempt, at any node."""
-        response = await self.driver.call(self.choose(other=True), verb, document)
-        self.run_of.count(self.driver.dialect, verb, response.code or response.status)
+        response = await self.driver.call(self.choose_node(other=True), verb, document)
+        self.context.count(self.driver.dialect, verb, response.code or response.status)
         return response
 
 
@@ -61,9 +61,9 @@ class RegisterClient(Small):
     _name, _version = "", 0
 
     async def step(self) -> None:
-        name = self.run_of.prefix + self.shared.take()
+        name = self.context.prefix + self.shared.take()
         record = self.history.registers.setdefault(name, [])
-        began_ns = self.run_of.now_ns()
+        began_ns = self.context.now_ns()
         if self.shared.calls == 1 or self.rng.random() < 0.1:
             step = await self._create(name)
         elif self._name != name or self.rng.random() < 0.5:
@@ -71,11 +71,11 @@ class RegisterClient(Small):
         else:
             step = await self._write(name, self._version)
         if step is not None:
-            record.append((began_ns, self.run_of.now_ns() if step[1] else FOREVER_NS, step[0]))
+            record.append((began_ns, self.context.now_ns() if step[1] else FOREVER_NS, step[0]))
 
     async def _create(self, name: str) -> Step:
         value = self.new_key()
-        queue = self.run_of.prefix + "registers"
+        queue = self.context.prefix + "registers"
         part = {"queue": queue, "id": _id(name), "value": value}
         return await self._modify({"inserts": [part]}, ("create", value))
 
@@ -90,10 +90,10 @@ class RegisterClient(Small):
         return {"changes": [{"id": _id(name), "version": version, "value": value}]}
 
     async def _look_up(self, name: str) -> Response:
-        return await self.once("tasks", {"id": [_id(name)]})
+        return await self.call_once("tasks", {"id": [_id(name)]})
 
     async def _modify(self, document: dict[str, Any], step: tuple[Any, ...]) -> Step:
-        response = await self.once("modify", {"claimant": self.name} | document)
+        response = await self.call_once("modify", {"claimant": self.name} | document)
         if response.status == REFUSED:
             return None
         is_known = response.status == DONE
@@ -118,21 +118,21 @@ class SmallQueueClient(Small):
     """Inserts into a small queue, and claims from it permanently."""
 
     async def step(self) -> None:
-        name = self.run_of.prefix + "small/" + self.shared.take()
+        name = self.context.prefix + "small/" + self.shared.take()
         record = self.history.small_queues.setdefault(name, [])
-        began_ns = self.run_of.now_ns()
+        began_ns = self.context.now_ns()
         if self.rng.random() < 0.5:
             id_ = _id(self.new_key())
             part = {"queue": name, "id": id_, "value": "small|"}
-            response = await self.once("modify", {"claimant": self.name, "inserts": [part]})
+            response = await self.call_once("modify", {"claimant": self.name, "inserts": [part]})
             step: Any = ("insert", id_)
         else:
             claim = {"queues": [name], "claimant": self.name, "lease_ms": LONG_MS}
-            response = await self.once("claim", claim)
+            response = await self.call_once("claim", claim)
             rows = response.outcome.tasks if isinstance(response.outcome, Claimed) else ()
             step = ("claim", None if response.status != DONE else rows[0].id if rows else "")
         if response.status != REFUSED:
-            ended_ns = self.run_of.now_ns() if response.status == DONE else FOREVER_NS
+            ended_ns = self.context.now_ns() if response.status == DONE else FOREVER_NS
             record.append((began_ns, ended_ns, step))
 
 
