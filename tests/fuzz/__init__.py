@@ -1,6 +1,6 @@
-"""Fuzzing: one target per kind of input from clients, disks or peers, and a corpus for each.
+"""Fuzzing: one target for each kind of input from clients, disks or peers, and a corpus for each target.
 
-A target is a module of ``tests.fuzz.targets`` with ``fuzz(data)``, which raises when a property of it does not
-hold, and ``seeds()``, real inputs to start from. ``scripts/fuzz`` searches with coverage feedback,
-``test_fuzz_targets`` replays the corpus and searches a little, in every run of the tests.
+A target is a module of ``tests.fuzz.targets``. Its ``fuzz(data)`` raises if a property is violated, and its ``seeds()``
+yields the initial inputs. ``scripts/fuzz`` runs a coverage-guided search. ``test_fuzz_targets`` replays the corpus, and
+tries a few mutations of it.
 """

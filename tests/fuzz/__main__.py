@@ -20,38 +20,38 @@ from tests.fuzz.corpus import (
     word_of,
 )
 
-SCRATCH: Final = Path(".fuzz")  # what searches have met so far; not part of the repository
+SCRATCH: Final = Path(".fuzz")  # libFuzzer's working corpus and crashes; not committed
 MAX_INPUT_BYTES: Final = 4_096
-MAX_INPUT_S: Final = 20  # for one input: then it hangs
+MAX_INPUT_S: Final = 20  # an input that takes longer counts as a hang
 MAX_MEMORY_MIB: Final = 1_024
 _STATISTIC: Final = re.compile(r"^stat::(\w+):\s+(\d+)$", re.MULTILINE)
 
 
 class Search(NamedTuple):
-    """What came of one."""
+    """The result of fuzzing one target."""
 
     name: str
     seconds: float
     executions: int
-    met: int  # inputs with new coverage, of this and earlier searches
+    met: int  # the number of inputs in the working corpus, including those from earlier searches
     peak_mib: int
-    crashes: list[Path]  # new files
-    code: int = 0  # of its end: a crash that is in a file already has no new one
+    crashes: list[Path]  # the crash files that this search has created
+    code: int = 0  # libFuzzer's exit code, which also reveals a crash whose file already existed
 
     def what_came(self) -> str:
-        """The end of its line in the table."""
+        """Return the text for the "crashes" column of the report."""
         words = [str(path) for path in self.crashes]
         if self.code or not self.executions:
             words.append(f"it did not come to its end (exit code {self.code})")
         return " ".join(words) or "none"
 
     def is_clean(self) -> bool:
-        """Whether it has searched, and found nothing."""
+        """Return whether the search ran to completion without a crash."""
         return bool(self.executions) and not (self.crashes or self.code)
 
 
 def search(name: str, seconds: int) -> Search:
-    """Search one target for so long."""
+    """Fuzz one target for ``seconds``."""
     corpus, crashes = SCRATCH / name, SCRATCH / "crashes"
     corpus.mkdir(parents=True, exist_ok=True)
     crashes.mkdir(exist_ok=True)
@@ -106,7 +106,7 @@ def keep_found(name: str) -> None:
 
 
 def main() -> int:
-    """Read the command line."""
+    """Run the command, and return its exit code."""
     parser = argparse.ArgumentParser(prog="scripts/fuzz", description=__doc__)
     parser.add_argument("target", choices=[*NAMES, "all", "seeds"], help="which; seeds: write them")
     parser.add_argument("--seconds", type=int, default=60, help="of each search (60)")

@@ -1,7 +1,7 @@
 """Calls of the client library to a node that sends arbitrary responses, and their allowed outcomes.
 
-A call succeeds only by a whole, readable response to it. One that changes something and has a response that cannot be
-read, or none, has an unknown outcome, unless the server is evidently not a node.
+A call may succeed only if it gets a complete, valid response. A write whose response is missing or malformed must
+report an unknown outcome, unless the server is evidently not a raftq node.
 """
 
 import json
@@ -15,17 +15,18 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.failover import Failover, Timeouts
 
 TIMEOUT_S: Final = 5.0
-_ONE_TRY: Final = Timeouts(backoff=Backoff(60.0, 60.0))  # whatever is retryable is raised instead
+# The backoff exceeds the timeout, so the client never retries.
+_ONE_TRY: Final = Timeouts(backoff=Backoff(60.0, 60.0))
 
 
 class Call(NamedTuple):
-    """One call: what it is called, whether it changes something, and which ids its response gives."""
+    """A client call, whether it is a write, and how to compare its result with the response."""
 
     verb: str
     changes: bool
     do: Callable[[AsyncClient], Awaitable[Any]]
-    told: Callable[[Any], Any]  # of what the call gave
-    said: Callable[[Any], Any]  # of the response's document
+    told: Callable[[Any], Any]  # extracts the values to compare from the call's result
+    said: Callable[[Any], Any]  # extracts the same values from the JSON response
 
 
 def _ids(tasks: Any) -> list[Any]:
@@ -82,7 +83,7 @@ ANSWERS: Final = (
 
 
 async def ask(call: Call, channel: Channel) -> tuple[Any, RaftqError | None]:
-    """Do a call by one channel: what it gave, or how it failed. Anything but a RaftqError is raised."""
+    """Make a call over ``channel``. Return (result, None), or (None, error) if it raises a ``RaftqError``."""
     client = AsyncClient(
         transport=Failover([channel], timeouts=_ONE_TRY), timeout=TIMEOUT_S, claimant="c"
     )
@@ -95,7 +96,7 @@ async def ask(call: Call, channel: Channel) -> tuple[Any, RaftqError | None]:
 
 
 def check_answered(call: Call, answer: bytes, told: Any, error: RaftqError | None) -> None:
-    """What may come of a call to which a node said ``ok`` with this document."""
+    """Check the outcome of a call that got a success status with the body ``answer``."""
     if error is None:
         assert told == call.said(json.loads(answer))
     elif call.changes:

@@ -14,8 +14,8 @@ from typing import Final
 from tests.fuzz import targets
 
 CORPUS: Final = Path(__file__).with_name("corpus")
-MAX_FOUND_BYTES: Final = 512  # of an input that is kept; longer ones say little more
-MAX_FOUND: Final = 60  # inputs of a target
+MAX_FOUND_BYTES: Final = 512  # longer inputs add little coverage, and are not saved
+MAX_FOUND: Final = 60  # the maximum number of discovered inputs that are saved for a target
 NAMES: Final = tuple(
     sorted(
         path.stem for path in Path(targets.__file__).parent.glob("*.py") if path.stem != "__init__"
@@ -24,12 +24,12 @@ NAMES: Final = tuple(
 
 
 def target(name: str) -> ModuleType:
-    """The module of a target."""
+    """Import and return a target's module."""
     return importlib.import_module(f"tests.fuzz.targets.{name}")
 
 
 def kept(name: str) -> dict[str, bytes]:
-    """The corpus of a target."""
+    """Return a target's saved inputs, by name."""
     path = CORPUS / f"{name}.txt"
     lines = path.read_text("ascii").splitlines() if path.exists() else []
     words = (line.split(" ") for line in lines)

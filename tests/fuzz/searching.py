@@ -1,6 +1,7 @@
-"""One search with coverage feedback: instruments the code under test, and lets atheris (libFuzzer) choose inputs.
+"""Run one coverage-guided search: instrument the code under test, and let atheris (libFuzzer) choose inputs.
 
-Runs in a process of its own, which libFuzzer ends. Arguments: the target, and what libFuzzer is told.
+This is a separate process, because libFuzzer exits when it is done. The arguments are the target's name and libFuzzer's
+flags.
 """
 
 import logging
@@ -13,11 +14,12 @@ import structlog
 
 from tests.fuzz.corpus import target
 
-AGAIN: Final = "RAFTQ_FUZZ_AGAIN"  # a program that starts this one again: libFuzzer merges so
+# This variable names a script that runs this program, which libFuzzer's merge needs for its subprocesses.
+AGAIN: Final = "RAFTQ_FUZZ_AGAIN"
 
 
 def main() -> None:
-    """Search until libFuzzer has enough."""
+    """Fuzz the target until libFuzzer exits."""
     name, *flags = sys.argv[1:]
     logging.lastResort = None  # malformed input makes nodes log a lot
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())

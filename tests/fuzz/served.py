@@ -1,6 +1,6 @@
-"""A node's servers without sockets: bytes in at a connection, bytes out, time that stands still.
+"""A node's servers without sockets, on a frozen clock. A target feeds bytes to a connection, and reads its output.
 
-Whatever a server logs as an error is a failure of the property that untrusted input causes no internal error.
+Untrusted input must cause no internal error, so any logged error is a failure.
 """
 
 import asyncio
@@ -32,11 +32,11 @@ from raftq_cluster.service.service import Service
 from tests.support.in_process.node import START_MS
 from tests.support.in_process.text_transport import FakeTransport
 
-MAX_TURNS = 300  # of the loop, until a response must be there
+MAX_TURNS = 300  # the maximum number of event loop iterations to wait for a response
 
 
 class ErrorLog(logging.Handler):
-    """Keeps what is logged as an error."""
+    """Collects the messages that are logged as errors."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -48,7 +48,7 @@ class ErrorLog(logging.Handler):
 
 
 class NoSocket(FakeTransport):
-    """A transport as aiohttp looks at it."""
+    """A fake transport with the additional methods that aiohttp needs."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return ("peer", 1) if name == "peername" else super().get_extra_info(name, default)
@@ -61,7 +61,7 @@ class NoSocket(FakeTransport):
 
 
 class Served:
-    """One node with nothing in it."""
+    """An in-memory node, which is initially empty."""
 
     def __init__(self, limits: Limits | None) -> None:
         self._backend = MemoryBackend(lambda: START_MS, seed=1)
@@ -76,7 +76,7 @@ class Served:
         return connection, FakeTransport(connection)
 
     def forget(self) -> None:
-        """Begin again with nothing."""
+        """Reset the node to an empty state."""
         self._backend._machine = Machine()
         self._backend._random = Random(1)
 
@@ -116,7 +116,7 @@ async def settle(transport: FakeTransport) -> None:
 
 @contextmanager
 def no_errors_logged() -> Iterator[None]:
-    """See in the end that nothing was logged as an error."""
+    """Assert that the block logs no error."""
     error_log = ErrorLog()
     logger = logging.getLogger()
     logger.addHandler(error_log)
@@ -131,7 +131,7 @@ def no_errors_logged() -> Iterator[None]:
 
 @asynccontextmanager
 async def served(limits: Limits | None = None) -> AsyncIterator[Served]:
-    """Serve, and see in the end that nothing was logged as an error."""
+    """Yield a running node, and assert afterwards that no error was logged."""
     with no_errors_logged():
         node = Served(limits)
         await node.service.start()
@@ -140,7 +140,7 @@ async def served(limits: Limits | None = None) -> AsyncIterator[Served]:
 
 
 class Stage:
-    """One node with an HTTP application, kept: to make one takes longer than to ask it. Call ``run`` only."""
+    """A node with an HTTP server that is reused across inputs, because creating it is slower than a request."""
 
     def __init__(self, limits: Limits) -> None:
         self._runner = asyncio.Runner()
@@ -155,7 +155,7 @@ class Stage:
         return node
 
     def run(self, play: Coroutine[Any, Any, None]) -> None:
-        """Play to a node with nothing in it, and see that nothing was logged as an error."""
+        """Reset the node, run the coroutine, and assert that no error was logged."""
         self.node.forget()
         with no_errors_logged():
             self._runner.run(play)

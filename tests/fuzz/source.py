@@ -1,6 +1,6 @@
-"""Choices out of bytes: what a target is given says which script it plays and what it damages.
+"""Turn a fuzzer's input into choices, such as which steps to run and which bytes to corrupt.
 
-Bytes that have run out are zeros, so that every input means something and a shorter one means less.
+Reading past the end yields zeros, so every input is valid, and a shorter input is a simpler test case.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class Source:
-    """Reads choices from the front; ``rest`` gives what is left."""
+    """Consumes the fuzzer's input from the front, like libFuzzer's ``FuzzedDataProvider``."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -22,45 +22,45 @@ class Source:
         return self._at >= len(self._data)
 
     def byte(self) -> int:
-        """One byte."""
+        """Consume one byte, or return 0 if the input is exhausted."""
         if self.is_over:
             return 0
         self._at += 1
         return self._data[self._at - 1]
 
     def below(self, bound: int) -> int:
-        """A number ``0 <= n < bound``, of as many bytes as that takes."""
+        """Return a number ``0 <= n < bound``, consuming as many bytes as needed."""
         number, reach = 0, 1
         while reach < bound:
             number, reach = number << 8 | self.byte(), reach << 8
         return number % bound
 
     def pick(self, items: Sequence[T]) -> T:
-        """One of the items."""
+        """Choose one of the items."""
         return items[self.below(len(items))]
 
     def take(self, count: int) -> bytes:
-        """Up to so many bytes."""
+        """Consume up to ``count`` bytes."""
         taken = self._data[self._at : self._at + count]
         self._at += len(taken)
         return taken
 
     def blob(self, most: int) -> bytes:
-        """Some bytes, their number told by what stands before them."""
+        """Consume a length of up to ``most``, and then that many bytes."""
         return self.take(self.below(most + 1))
 
     def rest(self) -> bytes:
-        """What is left."""
+        """Consume all remaining bytes."""
         return self.take(len(self._data) - self._at)
 
     def pieces(self, data: bytes, most: int = 12) -> list[bytes]:
-        """``data`` cut where the source says."""
+        """Split ``data`` at positions that the input chooses."""
         cuts = sorted(self.below(len(data) + 1) for _ in range(self.below(most)))
         return [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
 
 
 def damaged(source: Source, data: bytes) -> bytes:
-    """Flip, cut, add, repeat or zero bytes of ``data``, as often as the source says."""
+    """Return ``data`` with up to four corruptions: flipped bits, or deleted, inserted or overwritten bytes."""
     changed = bytearray(data)
     for _ in range(1 + source.below(4)):
         at = source.below(len(changed) + 1)

@@ -51,7 +51,7 @@ def _unchecked_chunk(reader: Any, frame: bytes, offset: int) -> bytes:
 
 
 class _AnyBytes(bytes):
-    """Equal to all others."""
+    """Bytes for which ``!=`` is always false, which disables a comparison in the code under test."""
 
     def __ne__(self, other: object) -> bool:
         return False
@@ -65,7 +65,7 @@ def _rendered(identity: data_dir.NodeIdentity) -> bytes:
 
 
 def _raising(function: Callable[..., Any], refused: type[Exception]) -> Callable[..., Any]:
-    """The function, but what it refuses is an error that nobody expects."""
+    """Wrap ``function`` so that it raises an unexpected ``KeyError`` instead of the exception ``refused``."""
 
     def raises(*arguments: Any) -> Any:
         try:
@@ -128,7 +128,7 @@ def _is_noticed(name: str) -> bool:
     for data in kept(name).values():
         try:
             target(name).fuzz(data)
-        except Exception:  # noqa: BLE001 - whatever it is
+        except Exception:  # noqa: BLE001 - any exception means that the mutant is caught
             return True
     return False
 

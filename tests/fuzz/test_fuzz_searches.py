@@ -1,4 +1,4 @@
-"""A search counts as clean only if it has searched to its end."""
+"""A fuzzing run counts as clean only if it ran to completion."""
 
 from pathlib import Path
 
@@ -16,8 +16,8 @@ CRASH = Path("crashes/votes-crash-1")
     [
         (900, [], 0, True, "none"),
         (900, [CRASH], 77, False, f"{CRASH} it did not come to its end (exit code 77)"),
-        (900, [], 77, False, "it did not come to its end (exit code 77)"),  # found before
-        (0, [], 1, False, "it did not come to its end (exit code 1)"),  # no atheris, say
+        (900, [], 77, False, "it did not come to its end (exit code 77)"),  # a known crash
+        (0, [], 1, False, "it did not come to its end (exit code 1)"),  # atheris is missing
         (0, [], 0, False, "it did not come to its end (exit code 0)"),
     ],
 )

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.fuzz.corpus import NAMES, kept, seeded, target
 
-# A search here is for what somebody has just broken. Those that start a node or a server for each input take longer.
+# The number of examples for the slow targets, which start a node or a server for each input.
 SLOW = {
     "http_requests": 25,
     "client_http": 25,

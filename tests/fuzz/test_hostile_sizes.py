@@ -29,7 +29,8 @@ from raftq_cluster.service.refusals import Refusal
 from tests.fuzz.targets import identity, log_commands, text_requests
 
 SIZE: Final = 1 << 18
-MAX_BYTES_PER_BYTE: Final = 120  # a list of a million small things takes some fifty times its bytes
+# A decoded list of tiny items takes about 50 times its encoded size.
+MAX_BYTES_PER_BYTE: Final = 120
 REFUSALS: Final = (MalformedError, FramingError, PeerError, CodecError, Refusal)
 _NESTED_JSON: Final = (b"[", b'{"a":', b'[{"a":[')
 _PACKED: Final = {
@@ -50,7 +51,7 @@ def _text(data: bytes) -> None:
 
 
 def _trickled(data: bytes) -> None:
-    """What is held while a line comes in small pieces is looked at for each of them, up to its limit."""
+    """Feed a line in small chunks. That is the worst case, because the parser rescans its buffer for each chunk."""
     parser = RequestParser(4 << 20)
     for at in range(0, min(len(data), 1 << 16), 64):
         parser.feed(data[at : at + 64])
@@ -131,7 +132,7 @@ _JSON: Final = {
     "many inserts": b'{"inserts":[' + b",".join([b'{"queue":"q"}'] * (SIZE // 14)) + b"]}",
     "brackets in a text": b'"' + b"[" * SIZE + b'"',
 }
-_ZEROS: Final = b"0" * (MAX_LINE_BYTES - 100)  # a parser that tried all their splits took 60 s
+_ZEROS: Final = b"0" * (MAX_LINE_BYTES - 100)  # a backtracking parser once took 60 s for this input
 _LINES_WITHIN_LIMIT: Final = {
     "zeros within a line": b"1 enq q " + _ZEROS,
     "zeros and an end": b"1 enq q " + _ZEROS + b"\n",
@@ -169,7 +170,7 @@ READERS: Final[list[tuple[Callable[[bytes], None], dict[str, bytes]]]] = [
     (_entroq, _JSON),
     (_protobuf, _MESSAGES),
     (_segment, _PACKED),
-    (decode_chunk, _PACKED),  # type: ignore[list-item] # what it gives is not looked at
+    (decode_chunk, _PACKED),  # type: ignore[list-item] # the result is ignored
     (decode_message, _PACKED),  # type: ignore[list-item]
     (read_hello, _PACKED),  # type: ignore[list-item]
     (decode_request, _PACKED),  # type: ignore[list-item]

@@ -1,4 +1,4 @@
-"""Documents out of bytes: trees of plain values that fit a document's type mostly, and say anything else."""
+"""Generate JSON documents from a fuzzer's input. They mostly match a given type, with occasional invalid values."""
 
 import base64
 import json
@@ -49,19 +49,19 @@ DEPTHS: Final = (2, 50, 198, 199, 200, 201, 300)
 
 
 class Odds:
-    """How often something else than what fits is said: ``one_in`` times."""
+    """Decides when to generate an invalid value: once in ``one_in`` times."""
 
     def __init__(self, source: Source, one_in: int) -> None:
         self.source = source
         self._one_in = one_in
 
     def now(self) -> bool:
-        """Whether it is now."""
+        """Return whether the next value should be invalid."""
         return self.source.below(self._one_in) == self._one_in - 1
 
 
 def document(type_: type[Struct], odds: Odds) -> dict[str, Any]:
-    """A tree for a document: required fields mostly, others now and then."""
+    """Generate a document of ``type_``, with most of its required fields and some optional fields."""
     source, tree = odds.source, {}
     hints = get_type_hints(type_, include_extras=True)
     for field in msgspec.structs.fields(type_):
@@ -105,7 +105,7 @@ _MAKERS: Final[dict[Any, Callable[[tuple[Any, ...], Odds], Any]]] = {
 
 
 def _any(source: Source) -> Any:
-    """A value of a task."""
+    """Generate an arbitrary task value."""
     what = source.below(12)
     if what == 0:
         deep: Any = 1
@@ -133,5 +133,5 @@ _PLAIN: Final[dict[Any, Any]] = {
 
 
 def in_json(tree: Any) -> bytes:
-    """JSON of a tree; bytes as base64."""
+    """Encode a document as JSON, with bytes in base64."""
     return json.dumps(tree, default=lambda data: base64.b64encode(data).decode()).encode()

@@ -1,1 +1,5 @@
-"""Whole clusters in one process: virtual time, network and disks, faults at random, and checkers."""
+"""Deterministic simulation: whole clusters in one process, with virtual time, network and disks, and random faults.
+
+Start with ``simulation``, which describes the phases of a run. ``faults`` is the nemesis, ``raft_invariants`` checks
+Raft's safety properties, and ``mutants`` shows that the checkers catch bugs.
+"""

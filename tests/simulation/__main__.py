@@ -1,4 +1,7 @@
-"""``scripts/simulate``: any number of seeds, and one report; exit code 1 if a promise was broken, 2 if it was cut off."""
+"""``scripts/simulate``: run a range of seeds, and print one report.
+
+The exit code is 1 if a run found a violation, and 2 if the series was interrupted.
+"""
 
 import argparse
 import gc
@@ -15,9 +18,9 @@ from tests.simulation.shrinking import Shrinker
 from tests.simulation.simulation import Result, simulate
 from tests.simulation.summary import Summary, Total, summary_of
 
-TAIL: Final = 60  # lines of the trace that are shown
+TAIL: Final = 60  # how many of the trace's last lines are printed
 ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-MANY: Final = 50  # seeds whose results are kept in a file without being asked for one
+MANY: Final = 50  # a series of at least this many seeds saves its results even without --results
 
 
 def numbers(text: str) -> tuple[int, ...]:
@@ -73,7 +76,7 @@ def trace_lines(result: Result, count: int) -> list[str]:
 
 
 def carry_out(options: Options, *, is_shrunk: bool, is_traced: bool) -> Summary:
-    """One run, made smaller if it broke a promise."""
+    """Run one simulation. If it finds a violation, optionally shrink it, and add its trace to the report."""
     result = simulate(options, is_last=True)
     summary = summary_of(result)
     if result.broken:
@@ -88,7 +91,7 @@ def carry_out(options: Options, *, is_shrunk: bool, is_traced: bool) -> Summary:
 
 
 def results_of(options: argparse.Namespace) -> Results:
-    """Where the series is kept: what came of the same code and the same kind of run counts."""
+    """Return the results file of the series. Only results of the same code and options are reused."""
     path = options.results
     if path is None and options.seeds >= MANY:
         path = ROOT / "build" / "simulation" / f"{options.nodes}.results"
@@ -98,7 +101,7 @@ def results_of(options: argparse.Namespace) -> Results:
 
 
 def todo_of(options: argparse.Namespace) -> list[Options]:
-    """The runs that are asked for. Seconds are those of the run whose ``command`` has said so many minutes."""
+    """Return the options of each run. Seconds are rounded, so that ``Options.command`` reproduces a run exactly."""
     seconds = round(options.minutes * 60, 3)
     return [
         Options(seed, options.nodes, seconds, options.faults, options.clients, options.mutant)
@@ -114,9 +117,9 @@ def run(options: argparse.Namespace) -> int:
         say,
         jobs=options.jobs,
     )
-    gc.freeze()  # what is loaded stays: processes of runs need not look at it
+    gc.freeze()  # spares the forked processes from scanning the objects that are already loaded
     for number in ENDING:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as it is under nohup
+        if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignoring SIGHUP under nohup
             signal.signal(number, lambda _number, _frame: series.interrupt())
     is_whole = series.carry_out(todo, is_stopping_at_first=options.stop)
     total = Total(series.summaries)

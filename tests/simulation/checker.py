@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 
 class BrokenError(Exception):
-    """A promise was broken; the run need not go on."""
+    """An invariant was violated, so the run can stop."""
 
 
 class Checker:
-    """The violations that were found. ``note`` takes each for the trace."""
+    """Collects violations, and passes each to ``note``, which adds it to the trace."""
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note = note

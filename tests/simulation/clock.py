@@ -1,7 +1,7 @@
-"""The clocks of one machine: wrong by an offset, too fast or too slow, set, or standing still.
+"""The clocks of one simulated machine, which can be skewed, drift, jump or stall.
 
-A monotonic clock in nanoseconds, which runs at a rate, and a wall clock, which is that one and an offset. The
-machine's timers follow its monotonic clock.
+The monotonic clock runs at an adjustable rate, and drives the machine's timers. The wall clock is the monotonic clock
+plus an offset.
 """
 
 from typing import Final
@@ -13,16 +13,16 @@ MILLION: Final = 1_000_000
 
 
 class ProcessClock:
-    """``rate_ppm``: a million is right. All survives the end of a process; machines keep their clocks."""
+    """A machine's clocks, which survive restarts of its process. A ``rate_ppm`` of one million means no drift."""
 
     def __init__(self, world: World, *, offset_ns: int = 0, rate_ppm: int = MILLION) -> None:
         self._world = world
-        self._base_ns = 5 * NS_PER_S  # of the monotonic clock, at ``_since_ns``
+        self._base_ns = 5 * NS_PER_S  # the monotonic clock's reading at the true time ``_since_ns``
         self._since_ns = world.now_ns
         self._rate_ppm = rate_ppm
         self.offset_ns = offset_ns
         self._stalled_ns: int | None = None  # what the wall clock shows while it stands still
-        # What the monotonic clock showed when it was last looked at: it is, several times at most moments.
+        # Cache the last reading, because the clock is usually read several times at the same virtual time.
         self._seen_at_ns = -1
         self._seen_ns = 0
         self._seen_s = 0.0
@@ -48,30 +48,31 @@ class ProcessClock:
         return EPOCH_NS + self.monotonic_ns() + self.offset_ns
 
     def world_ns(self, monotonic_s: float) -> int:
-        """When this clock will show a time."""
+        """Return the true time at which the monotonic clock will read ``monotonic_s``."""
         ahead_ns = round(monotonic_s * NS_PER_S) - self._base_ns
         return self._since_ns - -ahead_ns * MILLION // self._rate_ppm
 
     def run_at(self, rate_ppm: int) -> None:
-        """Go on at another rate."""
+        """Change the clock's rate from now on."""
         self._base_ns = self.monotonic_ns()
-        self._since_ns = self._world.now_ns  # which shows the same now at any rate
+        # So that the change of rate does not make the clock jump.
+        self._since_ns = self._world.now_ns
         self._rate_ppm = rate_ppm
 
     def jump(self, ns: int) -> None:
-        """Somebody sets the wall clock."""
+        """Move the wall clock forward by ``ns``, or back if it is negative."""
         self.offset_ns += ns
 
     def stall(self) -> None:
-        """The wall clock stands still."""
+        """Freeze the wall clock at its current reading."""
         self._stalled_ns = self.wall_ns()
 
     def error_ns(self) -> int:
-        """By how much the wall clock is ahead of what is right."""
+        """Return how far the wall clock is ahead of the true time."""
         return self.wall_ns() - EPOCH_NS - 5 * NS_PER_S - self._world.now_ns
 
     def heal(self) -> None:
-        """Be right: the rate and, in one step, the wall clock."""
+        """End any drift or stall, and set the wall clock to the true time."""
         self._stalled_ns = None
         self.run_at(MILLION)
         self.offset_ns -= self.error_ns()

@@ -1,7 +1,7 @@
-"""What the generator has reached: which faults met which states of which nodes, and how much work was done.
+"""Fault coverage: which faults hit nodes in which states, and how much work was done.
 
-A simulator that never cuts the power while a snapshot is installed proves nothing about that. So each fault notes
-in which state it met the node that it hit.
+A simulator that never cuts the power during a snapshot installation proves nothing about that case. So each fault
+records the states of the node that it hits.
 """
 
 from collections import Counter
@@ -13,9 +13,10 @@ from tests.simulation.states import IMPOSSIBLE, STATES
 
 @dataclass
 class Coverage:
-    """Counts of one run or, by ``add``, of many."""
+    """The coverage counters of one run, or the sum of several."""
 
-    met: Counter[tuple[str, str]] = field(default_factory=Counter)  # (fault, state)
+    # How often each pair (fault, node state) occurred.
+    met: Counter[tuple[str, str]] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     lives: int = 0
@@ -32,14 +33,14 @@ class Coverage:
         self.lives += other.lives
 
     def possible(self) -> set[tuple[str, str]]:
-        """The cells of the table that can be met."""
+        """Return the pairs (fault, node state) that can occur."""
         return {(fault, state) for fault in self.faults for state in STATES} - IMPOSSIBLE
 
     def _cell(self, fault: str, state: str) -> str:
         return str(self.met[fault, state] or ("-" if (fault, state) in IMPOSSIBLE else "."))
 
     def table(self) -> str:
-        """Faults by states; a dot is a pair that was never met, a dash one that cannot be."""
+        """Render the counts by fault and node state. A dot means "never occurred", and a dash "impossible"."""
         rows = [["fault", "times", *STATES]]
         for fault in sorted(self.faults):
             cells = [self._cell(fault, state) for state in STATES]

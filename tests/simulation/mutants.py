@@ -1,7 +1,7 @@
-"""Mutants: bugs that are injected by changing a line or two of the node, each with the run that catches it.
+"""Mutants: deliberate bugs in the node, each with the run that catches it.
 
-A checker that was never seen failing proves nothing. A test executes the table below: with
-the bug the run breaks a promise, and without it the same run is clean.
+A checker that was never seen failing proves nothing. For each row of the table below, a test checks that the run finds
+a violation with the bug, and none without it.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ from tests.simulation.scripts import Script
 from tests.support.state_machine.later_version import LATER
 
 Mutation = Callable[[Callable[[Any, str, Any], None]], None]
-"""Takes ``(object, attribute, value)``-wise patching."""
+"""A function that injects a bug by calling ``patch(object, attribute, value)``."""
 
 
 def ack_before_sync(patch: Any) -> None:
@@ -106,7 +106,7 @@ def verify_what_was_not_compared(patch: Any) -> None:
 
 
 def commit_what_was_not_verified(patch: Any) -> None:
-    """The commit index of any append counts for the whole log, be it verified or not."""
+    """Accept the leader's commit index even for entries that are not known to match the leader's log."""
     on_append = Consensus._on_append
 
     def trusting(self: Any, leader: str, append: Any) -> None:
@@ -119,7 +119,7 @@ def commit_what_was_not_verified(patch: Any) -> None:
 
 
 def apply_twice(patch: Any) -> None:
-    """Every fifth entry, on the node that applies it first."""
+    """Apply every fifth entry twice, but only on the first node that applies it."""
     change = Machine.apply_without_hash
     applied: set[int] = set()
 
@@ -428,7 +428,7 @@ def allow_rules_that_a_member_does_not_know(patch: Any) -> None:
 
 
 class Mutant(NamedTuple):
-    """``caught`` is the run or, where chance meets it too seldom, the script that catches it."""
+    """A bug. ``caught_by`` is the random run that catches it, or a script if random runs rarely do."""
 
     what: str
     apply: Callable[[Any], None]
@@ -436,7 +436,8 @@ class Mutant(NamedTuple):
 
 
 def _by(seed: int, nodes: int = 3, seconds: float = 2.0) -> Options:
-    # Without the generated requests, which change with every new field, and the whole run with them.
+    # Omit the clients that send generated requests. Each new request field changes what they send, after which the seed
+    # might no longer catch its mutant.
     return Options(seed, nodes, seconds, clients=RECORDED_CLIENTS)
 
 
@@ -550,7 +551,7 @@ MUTANTS: Final = {mutant.__name__: Mutant(what, mutant, caught) for what, mutant
 
 @contextmanager
 def mutated(name: str) -> Iterator[None]:
-    """Have the bug of this name in all nodes."""
+    """Inject the named bug into all nodes for the duration of the block."""
     with ExitStack() as stack:
 
         def patch(target: Any, attribute: str, value: Any) -> None:

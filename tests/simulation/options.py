@@ -1,20 +1,20 @@
-"""What one simulation is about: enough to repeat it exactly."""
+"""The parameters of one simulation, which suffice to reproduce it exactly."""
 
 from typing import NamedTuple
 
 
 class Options(NamedTuple):
-    """``faults`` and ``clients`` None: all that the seed gives."""
+    """The parameters of a run. If ``faults`` or ``clients`` is None, all of the seed's faults or clients are used."""
 
     seed: int
     nodes: int = 3
-    seconds: float = 60.0  # of faults; what comes after is the liveness phase
-    faults: tuple[int, ...] | None = None  # by number
-    clients: tuple[int, ...] | None = None  # by number
-    mutant: str = ""  # a bug that the nodes have
+    seconds: float = 60.0  # the duration of the fault phase, which the liveness phase follows
+    faults: tuple[int, ...] | None = None  # the numbers of the faults to inject
+    clients: tuple[int, ...] | None = None  # the numbers of the clients to run
+    mutant: str = ""  # the name of a bug to inject into all nodes
 
     def command(self) -> str:
-        """The one command that repeats it."""
+        """Return the shell command that reproduces this run."""
         parts = [f"scripts/simulate --seed {self.seed} --nodes {self.nodes}",
                  f"--minutes {self.seconds / 60:.6g}"]  # fmt: skip
         for name, numbers in (("faults", self.faults), ("clients", self.clients)):

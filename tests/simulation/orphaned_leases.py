@@ -1,8 +1,8 @@
-"""Notice a task that is leased to nobody: the leader has handed it to a waiting claim, but no client has received it.
+"""Detect orphaned leases: the leader has handed a task to a waiting claim, but no client has received it.
 
-The node of that claim must release the task as soon as it can write again, without waiting for the lease to expire.
-That is enough only if the client has gone, or was told that the outcome is unknown. A claim that has succeeded must have
-leased no task but those in its response, however soon the others are released.
+If the client has disconnected, or was told that the outcome is unknown, its node must release the task as soon as it
+can write again, without waiting for the lease to expire. If the claim has succeeded, it must not have leased any task
+that is missing from its response, not even briefly.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 PAUSE_S: Final = 0.3
-WRITES: Final = 3  # a node that has completed so many in a row has had the time for a release
+WRITES: Final = 3  # a node that completes this many writes in a row has had time to release a task
 
 
 class OrphanedLeases:
@@ -27,7 +27,7 @@ class OrphanedLeases:
     def __init__(self, node: "SimNode") -> None:
         self._node, self._process, self._service = node, node.process, node.service
         self._delivered: set[tuple[str, int]] = set()
-        # By the number of the wait.
+        # Both dictionaries are keyed by the sequence number of the waiting claim.
         self._responses: dict[int, Claimed] = {}
         self._handed: dict[int, list[TaskRow]] = {}
         waiters: Any = node.service._waiters
@@ -51,7 +51,7 @@ class OrphanedLeases:
         return cancel
 
     def _watched_handoff(self, index: int, number: int, claim: Claim, outcome: Outcome) -> None:
-        if type(outcome) is Claimed:  # a replay has no effect
+        if type(outcome) is Claimed:  # a replayed response leases no further task
             self._handed.setdefault(number, []).extend(outcome.tasks)
             self._expect_one_effect(number)
         self._on_handoff(index, number, claim, outcome)

@@ -1,6 +1,6 @@
-"""Records packed for digests, each once: the nodes of a cluster have the same ones, and most stay as they are.
+"""A cache for ``canonical_bytes``, which serializes records for state digests.
 
-What it gives is what ``raftq_cluster.core.snapshots.digest.canonical_bytes`` gives, byte for byte.
+It speeds up the simulation, because all nodes have the same records, and most records rarely change.
 """
 
 from typing import Any
@@ -9,7 +9,7 @@ from raftq_cluster.core.snapshots.digest import canonical_bytes
 
 
 class Packing:
-    """``pack`` stands in for ``canonical_bytes`` in one simulation. Records that are equal are packed alike."""
+    """``pack`` is a memoized ``canonical_bytes``, with identical output."""
 
     def __init__(self) -> None:
         self._known: dict[Any, bytes] = {}
@@ -19,7 +19,7 @@ class Packing:
             return canonical_bytes(value)
         try:
             found = self._known.get(value)
-        except TypeError:  # there is a list in it
+        except TypeError:  # the tuple contains a list, so it is not hashable
             return canonical_bytes(value)
         if found is None:
             found = self._known[value] = b"(%b)" % b"".join(map(self.pack, value))

@@ -1,8 +1,7 @@
-"""What the simulation sees of a node from inside, without changing anything it does.
+"""Probes observe the internals of a node without changing its behaviour.
 
-A ``Probe`` watches one life: its log as it is written and synced, its terms, commits and applied entries. What it
-sees goes to the rules of ``checkers.raft_rules``. Durability is checked by the syncs of the virtual disk, not by
-what the node believes.
+A ``Probe`` watches one process: its log writes and syncs, terms, commits and applied entries. It passes them to
+``raft_invariants``. Durability is judged by the syncs of the virtual disk, not by what the node believes.
 """
 
 from collections.abc import Callable, Iterator
@@ -28,8 +27,8 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 
-# Small batches: so snapshots of some ten kilobytes are taken and sent in many steps, and tasks that are due together
-# arrive with several entries.
+# Reduce the node's batch sizes, so that even a small snapshot is written and sent in many steps, and tasks with the
+# same arrival time need several log entries to become ready.
 BATCHES: Final = (
     (log_time, "MAX_ARRIVALS", 9),
     (memory_log, "MAX_RUN_BYTES", 2 << 10),
@@ -46,15 +45,15 @@ BATCHES: Final = (
 
 
 class Written:
-    """The log on one machine's disk, over all lives: what is written, and up to where it is synced."""
+    """A model of the log on one machine's disk, across restarts: which entries are written, and which are synced."""
 
     def __init__(self) -> None:
         self.base = 0
         self.last = 0
         self.durable = 0
-        self.served = 0  # the newest state from which the node would have answered a stale read
+        self.served = 0  # the latest applied index at which the node could serve stale reads
         self.terms: dict[int, int] = {}
-        self._marks: list[int] = []  # of syncs under way
+        self._marks: list[int] = []  # the last index that each pending sync covers
 
     def append(self, index: int, term: int) -> None:
         self.terms[index] = term
@@ -68,7 +67,7 @@ class Written:
         self._marks = [min(mark, self.last) for mark in self._marks]
 
     def reset(self, index: int) -> None:
-        """A durable snapshot of ``index`` stands for everything up to there."""
+        """Replace the log with a durable snapshot that covers all entries up to ``index``."""
         self.terms.clear()
         self.base = self.last = self.durable = index
         self._marks = [index for _ in self._marks]
@@ -82,14 +81,14 @@ class Written:
             self.durable = max(self.durable, mark)
 
     def read_back(self, log: Any) -> None:
-        """A process has opened the log, and synced what it found."""
+        """Reset the model to the log that a starting process has recovered and synced."""
         self._marks.clear()
         self.base = log.base_index
         self.last = self.durable = log.last_index
         self.terms = {i: log.term_at(i) for i in range(self.base + 1, self.last + 1)}
 
     def lacks(self, log: Any) -> int:
-        """The first entry that was synced and that a process does not find in the log it has opened; 0 if all are there."""
+        """Return the index of the first synced entry that the recovered ``log`` lacks, or 0 if it has them all."""
         for index in range(max(self.base, log.base_index) + 1, self.durable + 1):
             if index > log.last_index or log.term_at(index) != self.terms.get(index):
                 return index
@@ -100,7 +99,7 @@ class Written:
 
 
 class Probe:
-    """One life of one node."""
+    """Observes one process of a node, from its start to its end."""
 
     def __init__(self, node: "SimNode", running: RaftNode, raft: Raft, written: Written) -> None:
         self.node = node
@@ -185,7 +184,7 @@ class Probe:
         compactor._take_snapshot = counted
 
     def _watch_values(self, files: Any) -> None:
-        """Count what happens to value files, and report unreadable values, because a repair would hide such a bug."""
+        """Count the operations on value files. Report unreadable values before the node can repair them unnoticed."""
         counts, read = self.node.cluster.coverage.counts, files.read
 
         def watched_read(wanted: list[Stored]) -> Any:
@@ -205,7 +204,8 @@ class Probe:
             setattr(files, method, counted)
 
         def watched_clear(numbers: list[int]) -> None:
-            self.node.has_rot = True  # on purpose, until the leader's snapshot is installed
+            # The node deliberately lacks values until it installs the leader's snapshot.
+            self.node.has_rot = True
             clear(numbers)
 
         clear, files.read, files.clear = files.clear, watched_read, watched_clear
@@ -235,7 +235,7 @@ class Probe:
         return steps.result
 
     def loaded(self, records: list[Any]) -> list[Any] | None:
-        """Return records with their values, or None if one is damaged. Makes no call that a fault could hit."""
+        """Return the records with their values loaded, or None if a value is corrupted. Bypasses disk faults."""
         files, disk = self.running._files.store.values, self.node.disk
         wanted = references.in_records(records)
         paths, values = set(disk.paths() if wanted else ()), {}
@@ -249,14 +249,14 @@ class Probe:
         return references.replace_in_records(records, values.__getitem__)
 
     def data_at(self, index: int) -> bytes:
-        """Return the data of an entry, without a call to the disk that a fault could hit."""
+        """Return the data of a log entry. Bypasses disk faults."""
         for paged in self.wal.memory.paged_run(index)[:1]:
             segment = self.node.disk.content(self.wal._directory.path(paged.segment))
             return segment[paged.offset + RECORD_HEADER_BYTES :][: paged.size]
         return self.wal.memory.entry(index)[1]
 
     def look(self) -> None:
-        """See what has changed in a turn of the process."""
+        """Check the changes of role, term and commit index after an event loop iteration."""
         core, raft = self.core, self._raft
         role, term = core.role, core.term
         if (role, term) != (self._role, self._term):
@@ -282,7 +282,7 @@ class Probe:
 
 
 class Probes:
-    """The probes of all lives that are going on."""
+    """The probes of all running processes."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -302,7 +302,7 @@ class Probes:
         return self._probes.get(name)
 
     def watch_sync(self, node: "SimNode") -> Callable[[Exception | None], None]:
-        """A sync of the node's log begins; what is given must be called at its end."""
+        """Record that a sync of the node's log begins, and return the callback for its completion."""
         written = self.written.setdefault(node.name, Written())
         written.begin_sync()
         return written.end_sync
@@ -310,7 +310,7 @@ class Probes:
 
 @contextmanager
 def probing() -> Iterator[None]:
-    """Have a probe in each node that starts in this simulation."""
+    """Attach a probe to each node that starts within the block, and reduce the nodes' batch sizes."""
     serve = RaftNode._start
 
     async def watched(running: RaftNode) -> None:

@@ -1,8 +1,8 @@
-"""One process: an event loop of its own under virtual time, which can be stopped, paused and killed.
+"""A simulated process: an event loop on virtual time, which can be paused and killed.
 
-Everything that a node does runs in turns of its loop; a killed process never runs again, whatever it has
-under way. A turn takes no time, the next one comes a little later, so that other processes have theirs between.
-Just as much of asyncio's interface as the node needs.
+A turn is one iteration of the loop. It takes no virtual time, but the next turn begins slightly later, so that
+processes interleave. A killed process never runs again. Only the part of asyncio's interface that the node uses is
+implemented.
 """
 
 import asyncio
@@ -17,12 +17,12 @@ from tests.simulation.clock import ProcessClock
 from tests.simulation.world import World
 from tests.support.virtual.disk import PowerCut
 
-TURN_NS: Final = 30_000  # what a turn takes
-GENERATIONS: Final = 3  # callbacks of callbacks that belong to the same turn
+TURN_NS: Final = 30_000  # the virtual time between two iterations of a busy event loop
+GENERATIONS: Final = 3  # one iteration runs chains of ``call_soon`` callbacks up to this depth
 
 
 class Handle:
-    """A callback that will be called. The same for timers."""
+    """A scheduled callback, in place of asyncio's ``Handle`` and ``TimerHandle``."""
 
     __slots__ = ("args", "callback", "when_s")
 
@@ -47,15 +47,16 @@ class Handle:
 
 
 if TYPE_CHECKING:
-    Loop = object  # what nodes need of asyncio's interface is a small part of it
+    Loop = object  # hides from mypy that most abstract methods are not implemented
 else:
     Loop = asyncio.AbstractEventLoop
 
 
 class ProcessLoop(Loop):
-    """The loop of one process. ``complain`` is told of exceptions that nobody has caught."""
+    """The event loop of one process. ``report_error`` is called for each unhandled exception."""
 
-    # asyncio's running loop: left in place between turns, as most follow one of the same process.
+    # The loop that is registered as asyncio's running loop. It stays registered between iterations, because the same
+    # process usually runs next.
     _entered: "ProcessLoop | None" = None
     _all: Final["WeakSet[ProcessLoop]"] = WeakSet()
 
@@ -66,23 +67,23 @@ class ProcessLoop(Loop):
         self.world = world
         self.clock = clock
         self.is_alive = True
-        self.node: Any = None  # whose process it is, if it is that of a node
+        self.node: Any = None  # the process's ``SimNode``; None for the clients and the operator
         self.is_paused = False
         self.after_turn: Callable[[], None] = lambda: None
         self._complain = complain
         self._ready: deque[Handle] = deque()
-        self._inbox: list[Callable[[], None]] = []  # what came while it was paused
+        self._inbox: list[Callable[[], None]] = []  # the events that arrived during a pause
         self._is_running = False
-        self._is_due = False  # a turn is on its way
+        self._is_due = False  # the next iteration is already scheduled
         ProcessLoop._all.add(self)
 
     # --- for the simulation -------------------------------------------------------------------
 
     def deliver(self, action: Callable[[], None]) -> None:
-        """Something comes from outside; it waits while the process is paused."""
+        """Run ``action`` in this process as an external event. If the process is paused, queue it."""
         if not self.is_alive:
             return
-        if self.world.is_in_turn:  # another process is running: it has its own turn first
+        if self.world.is_in_turn:  # let the running process finish its iteration first
             self.world.at(self.world.now_ns, lambda: self.deliver(action))
         elif self.is_paused:
             self._inbox.append(action)
@@ -93,7 +94,7 @@ class ProcessLoop(Loop):
         self.is_paused = True
 
     def resume(self) -> None:
-        """Go on: all that came meanwhile is there at once."""
+        """Resume the process, and handle all events that arrived during the pause."""
         if not (self.is_alive and self.is_paused):
             return
         self.is_paused = False
@@ -103,13 +104,13 @@ class ProcessLoop(Loop):
         self._run()
 
     def kill(self) -> None:
-        """End it. Nothing of it ever runs again."""
+        """Kill the process, and discard its pending callbacks."""
         self.is_alive = False
         self._ready.clear()
         self._inbox.clear()
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        """Begin a task from outside."""
+        """Start a task in this process, from outside its event loop."""
 
         def begin() -> None:
             self.create_task(work())
@@ -122,7 +123,7 @@ class ProcessLoop(Loop):
             self._run()
 
     def _run(self, first: Callable[[], None] | None = None) -> None:
-        """A turn: ``first``, and what is ready."""
+        """Run one iteration of the event loop: ``first``, and then the ready callbacks."""
         assert not self._is_running
         world, ready = self.world, self._ready
         self._is_running = world.is_in_turn = True
@@ -199,13 +200,13 @@ class ProcessLoop(Loop):
 
     @staticmethod
     def leave_all() -> None:
-        """No process has a turn any more."""
+        """Unregister whichever simulated loop is asyncio's running loop."""
         ProcessLoop._entered = None
         events._set_running_loop(None)
 
     @staticmethod
     def end_all() -> list["asyncio.Task[Any]"]:
-        """No process runs any more. What they had under way."""
+        """Mark all processes as dead, and return their unfinished tasks."""
         loops = list(ProcessLoop._all)
         for loop in loops:
             loop.is_alive = False

@@ -1,8 +1,10 @@
-"""Raft's own invariants, checked at every step that any node makes.
+"""Raft's invariants, checked after every step of every node.
 
-Election safety, log matching, leader completeness, state machine safety (Raft, figure 3), and what comes on top: commits and
-terms never go back, an entry is committed only when it is on the disks of a majority, each entry is applied once
-and in order, and equal entries make equal states.
+These are Election Safety, Log Matching, Leader Completeness and State Machine Safety (figure 3 of the Raft paper). In
+addition, terms and commit indexes never decrease, a committed entry is durable on a majority, each entry is applied
+once and in order, and equal logs produce equal states.
+
+An ``incarnation`` names one process of a node: ``n1.2`` is ``n1`` after its first restart.
 """
 
 from collections.abc import Callable
@@ -11,21 +13,21 @@ from zlib import crc32
 
 from raftq_cluster.backends.raft.log_entries import CONFIG, decode_members
 
-DIGEST_EVERY: Final = 1_024  # entries between full digests, which take long
+DIGEST_EVERY: Final = 1_024  # the number of entries between state digests, which are expensive
 
 
 class Raft:
-    """What is known of one cluster over all its lives. ``report`` takes a sentence for each violation."""
+    """Checks each node's steps against the history of the whole cluster, and passes violations to ``report``."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
-        self._leaders: dict[int, str] = {}  # term -> life
+        self._leaders: dict[int, str] = {}  # term -> the leader's incarnation
         # From (index, term) to (term of the entry before, CRC).
         self._entries: dict[tuple[int, int], tuple[int, int]] = {}
         self.committed: dict[int, tuple[int, int]] = {}  # index -> (term, crc)
         self._last_committed_in: dict[int, int] = {}  # term of the commit -> index
         self._member_lists: dict[int, Any] = {}  # index -> members
-        self._states: dict[int, Any] = {}  # index -> what the state looked like
+        self._states: dict[int, Any] = {}  # index -> a cheap summary of the state machine
         self._digests: dict[int, str] = {}
         self.on_disk: Callable[[str, int, int], bool] = lambda _node, _index, _term: True
         self.digests_compared = 0
@@ -37,12 +39,12 @@ class Raft:
             self._report(f"{life} went back from term {before} to {term}")
 
     def leads(self, node: str, life: str, term: int, log: Any) -> None:
-        """A leadership begins, or is seen for the first time."""
+        """Check Election Safety and Leader Completeness for a new leader."""
         del node
         other = self._leaders.setdefault(term, life)
         if other != life:
             self._report(f"two leaders of term {term}: {other} and {life}")
-        # A delayed candidate may lawfully win an old term: entries of earlier commits only.
+        # A delayed candidate may legitimately win an old term, so require only the entries committed in earlier terms.
         known = [index for when, index in self._last_committed_in.items() if when < term]
         if not known:
             return
@@ -74,7 +76,7 @@ class Raft:
                 self._report(f"{life} truncates entry {gone}, which is committed")
 
     def resets(self, life: str, index: int, term: int, log: Any) -> None:
-        """A log is emptied, for a snapshot of an entry."""
+        """Check that replacing the log with a snapshot at ``index`` discards no later committed entry."""
         if not log.base_index <= index <= log.last_index or log.term_at(index) != term:
             return
         for gone in range(index + 1, log.last_index + 1):
@@ -90,7 +92,7 @@ class Raft:
         )
 
     def restored(self, life: str, index: int, members: Any) -> None:
-        """A node goes on from a snapshot that has this member list."""
+        """Check that a loaded snapshot has the configuration that was in effect at its ``index``."""
         # At its first start, a node has the list of members with which it forms or joins the cluster.
         if not index:
             self._member_lists.setdefault(0, members)
@@ -100,7 +102,7 @@ class Raft:
             self._report(f"{life} has a snapshot of entry {index} with other members than the log")
 
     def commits(self, probe: Any, before: int, commit: int) -> None:
-        """A node takes entries for committed: those behind ``before``."""
+        """Check the entries that a node commits by moving its commit index from ``before`` to ``commit``."""
         life, log = probe._life, probe.wal.memory
         if commit < before:
             self._report(f"{life} takes back commits: {before} to {commit}")
@@ -149,7 +151,7 @@ class Raft:
             self.digest(life, index, digest())
 
     def digest(self, life: str, index: int, found: str) -> None:
-        """``found`` is "" if the node has a damaged value."""
+        """Check that all nodes have the same digest at ``index``. ``found`` is empty if a value is corrupted."""
         if not found:
             return
         known = self._digests.setdefault(index, found)

@@ -1,7 +1,7 @@
-"""Directed runs for bugs that chance meets too seldom: a few steps by hand, in the order that matters.
+"""Scripted interleavings for Raft bugs that random runs rarely trigger.
 
-Engines over a network and disks by hand (``tests.support.virtual.engine_group``). Each script gives one sentence if what must
-not happen has happened, and "" if not.
+Most scripts drive Raft engines step by step, controlling each message and sync
+(``tests.support.virtual.engine_group``). A script returns a description of the violation, or "" if there was none.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ _LEARNER = Member("n4", "n4:1", voter=False, data_dir_id="b")
 
 
 def play(script: Script) -> str:
-    """Carry a script out."""
+    """Run a synchronous or asynchronous script, and return its violation or ""."""
     told = script()
     return told if isinstance(told, str) else asyncio.run(told)
 
@@ -48,7 +48,7 @@ def _list_of(members: tuple[Member, ...]) -> bytes:
 
 
 async def a_vote_waits_for_the_disk() -> str:
-    """A node is asked for its vote, and its disk is slow."""
+    """A node with a slow disk must not send its vote before the vote is durable."""
     group = EngineGroup(3)
     group.hold("n3", "n1")
     group["n3"].auto_sync = False
@@ -60,7 +60,7 @@ async def a_vote_waits_for_the_disk() -> str:
 
 
 async def a_vote_is_given_once_in_a_term() -> str:
-    """A node votes, loses its power, and is asked by another candidate of the same term."""
+    """A node that votes and then crashes must not vote for another candidate in the same term."""
     group = EngineGroup(3)
     group.inject("n1", "n3", VoteRequest(5, 0, 0, False))
     await group.settle()
@@ -74,7 +74,7 @@ async def a_vote_is_given_once_in_a_term() -> str:
 
 
 async def a_leader_alone_waits_for_its_vote() -> str:
-    """A node that needs nobody's vote but its own, whose disk is slow."""
+    """The only voter of a cluster must not become leader before its own vote is durable."""
     group = EngineGroup(1)
     node = group["n1"]
     node.auto_sync = False
@@ -85,14 +85,14 @@ async def a_leader_alone_waits_for_its_vote() -> str:
 
 
 async def a_voter_counts_once() -> str:
-    """One voter's vote comes five times, and nobody else's."""
+    """A candidate that receives the same vote five times must count it once."""
     group = EngineGroup(5)
     await group.elect("n1")
     group.isolate("n5")
     core = group["n5"].engine.core
     await group.until(lambda: not group["n5"].engine.consensus.is_leader_alive())
     core.elect_now()
-    await group.pass_s(0.05)  # it asks for pre-votes
+    await group.pass_s(0.05)  # the node sends its pre-vote requests
     for peer in ("n1", "n2"):
         group.inject(peer, "n5", PreVoteReply(core.term + 1, core.term, True))
     await group.settle()
@@ -106,7 +106,7 @@ async def a_voter_counts_once() -> str:
 
 
 async def an_old_answer_counts_for_nothing() -> str:
-    """Answers to an older leadership name entries of this one."""
+    """A leader must not commit an entry because of acknowledgements from an earlier term."""
     group = EngineGroup(5)
     await group.elect("n1")
     others = ("n2", "n3", "n4", "n5")
@@ -124,7 +124,7 @@ async def an_old_answer_counts_for_nothing() -> str:
 
 
 async def what_was_not_compared_is_not_committed() -> str:
-    """A leader that was cut off hears from the next one what is committed, before what that one has in its log."""
+    """A deposed leader learns the new leader's commit index. It must not commit its own divergent entry."""
     group = EngineGroup(3)
     await group.elect("n1")
     group.isolate("n1")
@@ -139,7 +139,7 @@ async def what_was_not_compared_is_not_committed() -> str:
 
 
 async def members_change_one_at_a_time() -> str:
-    """A leader that is cut off changes the members twice."""
+    """An isolated leader must refuse a second membership change while the first is uncommitted."""
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
     group.isolate("n1")
@@ -154,7 +154,7 @@ async def members_change_one_at_a_time() -> str:
 
 
 async def members_are_those_of_the_log() -> str:
-    """A node restarts with a member list in its log that is not applied yet."""
+    """A restarted node must use the latest configuration in its log, even before applying it."""
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
     engine.append_config(_list_of((*group.members, _LEARNER)))
@@ -166,7 +166,7 @@ async def members_are_those_of_the_log() -> str:
 
 
 async def an_older_snapshot_changes_nothing() -> str:
-    """A snapshot arrives of an entry that is committed."""
+    """A node must ignore a snapshot that is older than its commit index."""
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
     for name in ("a", "b", "c"):
@@ -183,7 +183,7 @@ async def an_older_snapshot_changes_nothing() -> str:
 
 
 async def an_install_keeps_what_is_behind_it() -> str:
-    """A snapshot arrives of an entry that is in the log, with others behind it."""
+    """A node that receives a snapshot of a prefix of its log must keep the entries after that prefix."""
     group = EngineGroup(3)
     leader = await group.elect("n1")
     for follower in ("n2", "n3"):
@@ -205,7 +205,7 @@ async def an_install_keeps_what_is_behind_it() -> str:
 
 
 async def a_leader_that_is_cut_off_answers_no_read() -> str:
-    """A leader is asked for a read when it reaches nobody any more."""
+    """A leader that is partitioned from all followers must not serve a linearizable read."""
     group = EngineGroup(3)
     leader = await group.elect("n1")
     group.isolate("n1")
@@ -217,7 +217,7 @@ async def a_leader_that_is_cut_off_answers_no_read() -> str:
 
 
 async def a_read_waits_until_it_is_applied() -> str:
-    """A follower is asked for a read, and has not heard yet of what is committed."""
+    """A lagging follower must not serve a read before it has applied the log up to the read index."""
     group = EngineGroup(3)
     await group.elect("n1")
     group.hold("n1", "n3")
@@ -229,7 +229,7 @@ async def a_read_waits_until_it_is_applied() -> str:
     read = group["n3"].engine.confirm()
     await group.settle()
     link.frames.rotate(-len(link.frames))
-    await group.deliver("n1", "n3")  # the answer to its question, without the entries before
+    await group.deliver("n1", "n3")  # delivers the read index, but not the entries
     is_stale = read.done() and not group["n3"].applier.machine.tasks
     is_as_meant = isinstance(told.outcomes[0], Modified) and bool(appends)
     group.stop()
@@ -238,7 +238,7 @@ async def a_read_waits_until_it_is_applied() -> str:
 
 
 async def what_the_next_leader_has_is_done_once() -> str:
-    """A leader dies that has committed what a follower forwarded, who has not heard of it."""
+    """The leader commits a forwarded claim, and crashes before the follower knows. The claim must apply once."""
     group = EngineGroup(3)
     await group.elect("n1")
     group.hold("n1", "n2")
@@ -247,7 +247,7 @@ async def what_the_next_leader_has_is_done_once() -> str:
     await group.settle()
     group["n2"].engine.core.set_election_timer(1e6)
     await group.kill("n1")
-    group.submit("n2", put("c"))  # for the next leader
+    group.submit("n2", put("c"))  # this request is forwarded to the next leader
     await group.pass_s(2.0)
     claimed = [task for task in group["n3"].applier.machine.tasks.values() if task.work.claims]
     count = len(told.calls)
@@ -256,7 +256,7 @@ async def what_the_next_leader_has_is_done_once() -> str:
 
 
 async def what_came_twice_is_done_once() -> str:
-    """A follower sends what it forwarded again, because a connection broke."""
+    """A follower forwards a claim again after reconnecting. The claim must be applied only once."""
     group = EngineGroup(3)
     await group.elect("n1")
     group.submit("n1", put("a"), put("b"))
@@ -275,7 +275,7 @@ async def what_came_twice_is_done_once() -> str:
 
 
 async def what_may_be_done_is_unknown() -> str:
-    """A leader that is cut off has an operation in its log; the others get it later all the same."""
+    """A leader replicates an entry but receives no acknowledgement. It must report an unknown outcome."""
     group = EngineGroup(3)
     leader = await group.elect("n1")
     for follower in ("n2", "n3"):
@@ -292,7 +292,7 @@ async def what_may_be_done_is_unknown() -> str:
 
 
 def what_is_dropped_counts_once() -> str:
-    """A sync is under way while a snapshot lets go of entries that it covers, and others follow."""
+    """Compacting the log during a sync must not make entries that were appended meanwhile count as durable."""
     node = WalNode()
     node.append(b"a", b"b")
     number = node.wal.last_number
@@ -305,7 +305,7 @@ def what_is_dropped_counts_once() -> str:
 
 
 def a_snapshot_has_the_members_of_its_entry() -> str:
-    """A leader that is cut off has a member list in its log, takes a snapshot, and restarts."""
+    """An isolated leader takes a snapshot and restarts. The snapshot must omit its uncommitted configuration."""
     with undisturbed():
         return " ".join(_snapshot_of_a_leader_that_is_cut_off())
 

@@ -1,7 +1,7 @@
-"""Many seeds, unattended: each in a process of its own, some at a time, and what came of each in a file.
+"""Run many seeds in parallel, each in its own process, and save their results to a file.
 
-The file has one line of JSON for each run; a series that was interrupted resumes. Lines of another version
-of the code, or of runs of another kind, are left alone and do not count.
+The file has one line for each run, so that an interrupted series can resume. Lines from another version of the code, or
+from runs with other options, are kept but ignored.
 """
 
 import json
@@ -23,20 +23,21 @@ from tests.simulation.options import Options
 from tests.simulation.summary import Summary
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-# All that a run depends on, but for the libraries.
+# A change in these directories invalidates the saved results.
 SOURCES: Final = ("client/raftq", "cluster/raftq_cluster", "tests/simulation", "tests/support")
-# A run takes seconds of CPU, and to make a broken one smaller some minutes; on a busy machine much more wall time.
+# The time limits of one run. They are generous, because shrinking takes minutes of CPU time, and the machine may be
+# busy.
 RUN_CPU_S: Final = 1_800
 RUN_WALL_S: Final = 6 * 3_600.0
 PROGRESS_S: Final = 30.0
-_ENDED_S: Final = 10.0  # for a process that has told its result
+_ENDED_S: Final = 10.0  # how long a process may take to exit after sending its result
 
 Run = Callable[[Options], Summary]
 Say = Callable[[str], None]
 
 
 def version(root: Path = ROOT) -> str:
-    """A hash of the code that runs."""
+    """Return a hash of the source code in ``SOURCES``."""
     found = blake2b(digest_size=8)
     for source in SOURCES:
         for path in sorted((root / source).rglob("*.py")):
@@ -45,14 +46,14 @@ def version(root: Path = ROOT) -> str:
 
 
 class Results:
-    """The file of a series of runs. ``kind`` names what is run: only lines of the same kind count."""
+    """The results file. ``kind`` identifies the code version and options; lines of other kinds are ignored."""
 
     def __init__(self, path: Path | None, kind: str) -> None:
         self._path = path
         self._kind = kind
 
     def read(self) -> Iterator[Summary]:
-        """What is known already; a line that was cut off is not."""
+        """Yield the saved results, skipping truncated lines."""
         if self._path is None or not self._path.exists():
             return
         for line in self._path.read_text("utf-8").splitlines():
@@ -69,7 +70,7 @@ class Results:
             return
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with self._path.open("a", encoding="utf-8") as file:
-            # A line of its own, whatever an interrupted series has left.
+            # Start a new line if an interrupted series has left a partial line.
             file.write(("\n" if file.tell() and not self._ends_well() else "")
                        + f"{self._kind} {summary.line()}\n")  # fmt: skip
 
@@ -89,15 +90,15 @@ class _Job:
 
 
 def _carry_out(run: Run, options: Options, result: "Connection[Summary, None]") -> None:
-    """In the process of a run."""
-    # A terminal tells all, and so does who ends a group: the process that started this one ends it.
+    """Run one seed in a forked process, and send its summary to the parent."""
+    # Ignore signals that are sent to the whole process group, such as Ctrl-C. The parent kills this process.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_CPU, (RUN_CPU_S, RUN_CPU_S))
     began_s, before_s = time.monotonic(), _cpu_s()
     try:
         summary = run(options)
-    except BaseException:  # noqa: BLE001 - whatever it is, it is told
+    except BaseException:  # noqa: BLE001 - any error is reported as a failed run
         why = ["the simulation failed", *traceback.format_exc().splitlines()]
         summary = Summary(options.seed, options.command(), broken=why, report=why)
     summary.cpu_s, summary.wall_s = _cpu_s() - before_s, time.monotonic() - began_s
@@ -111,7 +112,7 @@ def _cpu_s() -> float:
 
 
 class Series:
-    """``run`` is carried out in forked processes, ``jobs`` at a time."""
+    """Calls ``run`` for each seed in a forked process, ``jobs`` at a time."""
 
     def __init__(self, run: Run, results: Results, say: Say, *, jobs: int) -> None:
         self._run = run
@@ -131,7 +132,7 @@ class Series:
         self._interrupt.send_bytes(b"")
 
     def carry_out(self, todo: Sequence[Options], *, is_stopping_at_first: bool = False) -> bool:
-        """Run all that the file does not have. Whether all were run; ``summaries`` has what came of them."""
+        """Run the seeds that have no saved result, and fill ``summaries``. Return whether all seeds have a result."""
         seeds = {options.seed for options in todo}
         known = self._known(seeds)
         self.summaries = list(known.values())
@@ -158,7 +159,7 @@ class Series:
         return len(self.summaries) == total
 
     def _known(self, seeds: Container[int]) -> dict[int, Summary]:
-        """What came of these seeds. One that two series have run counts once, and as broken if it was in either."""
+        """Return the saved result of each seed. If a seed has several, a failure takes precedence."""
         known: dict[int, Summary] = {}
         for summary in self._results.read():
             if summary.seed in seeds and (summary.broken or summary.seed not in known):

@@ -1,8 +1,7 @@
-"""Making a failing run smaller: fewer faults, fewer clients, as long as a promise stays broken.
+"""Shrink a failing run: remove faults and clients for as long as it still fails.
 
-One that has lost something stays one that does: what merely makes no progress any more is another failure.
-
-Delta debugging over lists of numbers. Every try is a whole run, so their number is bounded.
+The method is delta debugging. Each attempt is a whole run, so their number is limited. A safety violation is never
+shrunk to a run that merely makes no progress, because that is a different failure.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,7 +14,7 @@ MAX_RUNS: Final = 60
 
 
 class Shrinker:
-    """``run`` carries out a run; ``tell`` is told of progress."""
+    """Shrinks failing runs. ``run`` executes a simulation, and ``log`` prints progress."""
 
     def __init__(self, run: Callable[[Options], Result], tell: Callable[[str], None]) -> None:
         self._run = run
@@ -24,7 +23,7 @@ class Shrinker:
         self._may_stand_still = True
 
     def shrink(self, result: Result) -> Result:
-        """A smaller run that breaks a promise too, or the same one."""
+        """Return the smallest failing run that was found, which may be ``result`` itself."""
         self._may_stand_still = _stands_still(result)
         options = result.options
         faults = options.faults
@@ -70,5 +69,5 @@ class Shrinker:
 
 
 def _stands_still(result: Result) -> bool:
-    """Whether all that is wrong with a run is that it makes no progress."""
+    """Return whether the run violates only liveness, and not safety."""
     return all(sentence.startswith("no progress") for sentence in result.broken)

@@ -1,4 +1,4 @@
-"""What a node is and does at a moment, as far as faults may meet it there."""
+"""The states in which a fault can hit a node, such as "leader" or "installing". A node can be in several at once."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -31,7 +31,8 @@ def _is_changing(node: "SimNode") -> bool:
     return bool(node.engine.config_index > node.engine.core.commit_index)
 
 
-# Of a node whose engine runs. The leader sends, transfers and changes; a follower installs and forwards.
+# The states of a node whose Raft engine is running. "sending" and "installing" refer to snapshots, "transferring" to
+# the leadership, and "changing" to the membership.
 _RUNNING: Final[dict[str, Callable[[Any], bool]]] = {
     "leader": _role("leader"),
     "follower": _role("follower"),
@@ -46,7 +47,7 @@ _RUNNING: Final[dict[str, Callable[[Any], bool]]] = {
     "changing": _is_changing,
     "forwarding": lambda node: not node.engine._forwarding.is_idle,
 }
-# Of a node whatever it does.
+# The states that do not require a running Raft engine.
 _ANY: Final[dict[str, Callable[[Any], bool]]] = {
     "down": lambda node: not node.is_alive,
     "starting": lambda node: node.is_alive and not node.is_serving,
@@ -55,8 +56,8 @@ _ANY: Final[dict[str, Callable[[Any], bool]]] = {
 }
 STATES: Final = (*_ANY, *_RUNNING)
 
-# Faults that cannot meet a node in a state: there is no process to be hit, or none that listens yet or still; and a member
-# can be spared permanently only while the list of members is settled.
+# The pairs (fault, state) that cannot occur. Some faults need a running or serving process, and no member is damaged
+# during a membership change.
 IMPOSSIBLE: Final = frozenset(
     {
         (fault, "down")
@@ -76,5 +77,5 @@ def is_in(node: "SimNode", state: str) -> bool:
 
 
 def states_of(node: "SimNode") -> list[str]:
-    """All that a node is and does at the moment."""
+    """Return all states that the node is currently in."""
     return [state for state in STATES if is_in(node, state)]

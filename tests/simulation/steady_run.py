@@ -90,5 +90,5 @@ class Run:
     def kill_leader(self) -> None:
         self.leader().may_start = False
         self.leader().kill("killed")
-        self.wait(0.01)  # responses that were on their way
+        self.wait(0.01)  # let the responses in flight arrive
         self.written.clear()

@@ -1,4 +1,4 @@
-"""One run in a few numbers, and the sum of many: what a long series of runs keeps and prints."""
+"""The statistics of one run, and their totals over a series of runs."""
 
 import json
 from collections import Counter
@@ -11,12 +11,12 @@ from tests.simulation.simulation import Result
 
 OPERATIONS: Final = ("modify", "claim", "renew", "settle", "configure", "read")
 OUTCOMES: Final = ("done", "refused", "unknown")
-_SEPARATOR: Final = " | "  # between a fault and a state, in JSON
+_SEPARATOR: Final = " | "  # joins a fault and a state into one JSON key
 
 
 @dataclass
 class Summary:
-    """What remains of a run. ``report`` is what is worth reading about a broken one."""
+    """The saved result of a run. ``report`` holds the lines to print, such as the trace of a failure."""
 
     seed: int
     command: str
@@ -32,7 +32,7 @@ class Summary:
     report: list[str] = field(default_factory=list)
 
     def line(self) -> str:
-        """One line of JSON."""
+        """Serialize the summary as one line of JSON."""
         return json.dumps(asdict(self), separators=(",", ":"))
 
     @classmethod
@@ -41,7 +41,7 @@ class Summary:
 
 
 def summary_of(result: Result) -> Summary:
-    """Keep the numbers of a run."""
+    """Return the summary of a run's result."""
     coverage = result.coverage
     return Summary(
         seed=result.options.seed,
@@ -84,7 +84,7 @@ class Total:
             self.broken.append(summary)
 
     def lines(self) -> list[str]:
-        """The report: faults by states, operations by outcome, sums, and what was broken."""
+        """Return the report: the fault coverage table, operations by outcome, totals and violations."""
         lines = ["", *self.coverage.table().split("\n"), "", *self._operations(), ""]
         named = {f"{kind} {outcome}" for kind in OPERATIONS for outcome in OUTCOMES}
         rows = [(name, str(self.counts[name])) for name in sorted(self.counts) if name not in named]

@@ -1,4 +1,4 @@
-"""Faults find somebody to hit, whatever has become of the cluster."""
+"""A fault finds a victim in any state of the cluster."""
 
 from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from tests.simulation.cluster import Cluster

@@ -1,4 +1,4 @@
-"""The bounded part of ``scripts/e2e powercuts``, for CI: a part of all calls, another one for each version of the code."""
+"""A sample of ``scripts/e2e powercuts`` for CI. Each version of the code samples different file operations."""
 
 import re
 import subprocess
@@ -28,9 +28,9 @@ def test_powercuts_loses_no_acknowledged_write() -> None:
         *calls
     }
     installed, lists, leaderships = (int(number) for number in re.findall(r"\d+", met))
-    assert installed >= 2  # of who lagged, and of who joined
-    assert lists >= 4  # the first, one with a learner, one with four voters, one without another
-    assert leaderships >= 3  # the first, after a transfer, after a death
+    assert installed >= 2  # on the lagging follower and on the new node
+    assert lists >= 4  # initial, with a learner, with four voters, and after the removal
+    assert leaderships >= 3  # initial, after the transfer, and after the leader is killed
     assert int(last.split()[0]) >= sum(calls.values()) // EVERY >= bounded(5, 25)
 
 

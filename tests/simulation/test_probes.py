@@ -1,4 +1,4 @@
-"""What a node's disk was seen to hold is compared with what the node finds there when it starts."""
+"""``LogModel`` detects synced entries that are missing from the log after a restart."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from tests.simulation.probes import Written
 
 @dataclass
 class Journal:
-    """A log as a process has opened it: ``terms`` are those of the entries behind its base."""
+    """A recovered log. ``terms`` holds the term of each entry after ``base_index``."""
 
     base_index: int
     terms: tuple[int, ...]

@@ -81,7 +81,7 @@ def test_restarted_node_stops_if_a_leader_lacks_its_committed_entries() -> None:
     term, before = log.last_term + 1, log.last_index - 1
     append = AppendEntries(term, 1, 0, 0, before, log.term_at(before), True, ((term, b"\1"),))
     peer = next(other.name for other in run.nodes if other is not node)
-    node.is_damaged = True  # so that the simulation accepts its end
+    node.is_damaged = True  # so that its fatal error is not reported as a violation
     node.process.deliver(lambda: running.engine.on_frame(peer, encode(append)))
     run.wait(0.1)
     assert running.statuses.has_lost_commits

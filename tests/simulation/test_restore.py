@@ -1,7 +1,7 @@
-"""A backup replaces the state of a simulated cluster while clients work and faults go on.
+"""A backup replaces the state of a simulated cluster under load and faults.
 
-What clients did after the backup is lost on purpose, so their history is not checked. Raft's rules are, and the import checks
-the digest of the backup.
+The restore deliberately discards later writes, so the clients' history is not checked. Raft's invariants are still
+checked, and the import verifies the backup's digest.
 """
 
 import pytest
@@ -23,7 +23,7 @@ class Restoring(Simulation):
     backup: Cut | None = None
 
     def operate(self) -> None:
-        """Do the next step, and again a second later."""
+        """Take the backup, or try to restore it. Repeat every second until it is restored."""
         leader = self.cluster.leader
         if self.is_restored():
             return

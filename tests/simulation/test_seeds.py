@@ -1,6 +1,6 @@
-"""The bounded part of the simulation, for CI: some seeds, and that a seed repeats itself.
+"""Short simulations for CI, and tests of determinism and shrinking.
 
-``scripts/simulate`` runs any number of longer ones.
+``scripts/simulate`` runs any number of longer simulations.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ print(simulate(Options({seed}, 3, {seconds})).trace_hash)
 
 
 @pytest.mark.slow
-# test_simulated_mutants.py has clean runs of 3.
+# The small sample omits three nodes, which test_simulated_mutants.py covers.
 @pytest.mark.parametrize("nodes", bounded([5], [3, 5]))
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simulate_finds_no_violation(seed: int, nodes: int) -> None:
@@ -75,7 +75,7 @@ def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
 
 @pytest.mark.slow
 def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
-    """Its state is smaller than the leader's even after the drain, and the last snapshot still has the backlog."""
+    """The follower's state is smaller than the drained leader's, and the last snapshot still has the backlog."""
     assert simulate(Options(93_000, 3, 60.0, faults=(), clients=())).broken == []
 
 
@@ -97,7 +97,8 @@ def test_simulate_ends_a_long_run_with_a_backlog(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.slow
 @pytest.mark.weekly
 def test_simulate_can_run_without_faults() -> None:
-    result = simulate(Options(6, 3, 8.0, faults=(), clients=(0, 4)))  # 5 upgrades its nodes
+    # Avoid seed 5, whose upgrade restarts the nodes.
+    result = simulate(Options(6, 3, 8.0, faults=(), clients=(0, 4)))
     assert result.broken == []
     assert result.counts["faults"] == 0
     assert result.counts["leaderships"] == 1
@@ -137,7 +138,7 @@ def test_simulate_reports_client_that_never_gets_response(monkeypatch: pytest.Mo
 @pytest.mark.weekly
 def test_shrink_does_not_turn_lost_task_into_stall() -> None:
     def run(options: Options) -> Result:
-        """Lost with fault 3; without it there is just no progress."""
+        """Fake a run that never makes progress, and also loses a task if fault 3 is included."""
         chosen = range(10) if options.faults is None else options.faults
         broken = ["no progress: none", *(["lost: v1"] if 3 in chosen else [])]
         planned = [Planned(number, 1.0, "kill") for number in range(10)]
@@ -157,7 +158,7 @@ def test_options_command_reproduces_run(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.weekly
 def test_shrink_minimizes_failing_run() -> None:
     def run(options: Options) -> Result:
-        """Broken as long as faults 3 and 7 and client 2 are there."""
+        """Fake a run that fails if it includes faults 3 and 7 and client 2."""
         chosen = range(10) if options.faults is None else options.faults
         clients = range(5) if options.clients is None else options.clients
         broken = ["it is"] if {3, 7} <= {*chosen} and 2 in clients else []

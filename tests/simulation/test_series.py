@@ -14,7 +14,7 @@ from tests.support.processes.node import REPOSITORY, RUN_S, run_module
 
 pytestmark = pytest.mark.weekly
 
-# How a series is kept is not about what is simulated: two clients, and no faults.
+# These tests are about the bookkeeping of a series, so the runs are minimal: two clients and no faults.
 SHORT = ("--nodes", "3", "--minutes", "0.02", "--faults", "none", "--clients", "0,4")
 
 FAILING = """
@@ -31,7 +31,7 @@ for summary in series.summaries:
     print(summary.seed, summary.broken)
 """
 
-# The second run ends its whole group, and the process that waits for it once more.
+# The second run sends SIGTERM to its whole process group, and then again to its parent.
 ENDED = """
 import os, signal, sys
 from tests.simulation import __main__ as main

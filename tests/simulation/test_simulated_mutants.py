@@ -14,7 +14,7 @@ SCRIPTS = list(
 
 
 def found(caught: Caught) -> list[str] | str:
-    """What broke in a run or a script."""
+    """Execute a random run or a script, and return its violations."""
     return simulate(caught).broken if isinstance(caught, Options) else play(caught)
 
 

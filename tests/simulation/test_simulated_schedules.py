@@ -1,6 +1,6 @@
-"""Programs change schedules while a simulated cluster has faults: the workload and the checks of ``scripts/chaos``.
+"""Run the schedule workload and checkers of ``scripts/chaos`` on a simulated cluster under faults.
 
-These clients are not among those of ``scripts/simulate``, so that its seeds keep catching their mutants.
+``scripts/simulate`` omits this workload, because adding it would change the runs that catch the mutants.
 """
 
 from itertools import repeat
@@ -18,11 +18,11 @@ from tests.support.samples import bounded
 from tests.workloads.schedules import RECOVERY_S, ScheduleLoad
 
 pytestmark = pytest.mark.slow
-SECONDS = 25.0  # too few for a backlog at the end
+SECONDS = 25.0  # short enough that the run skips the backlog phase
 
 
 class Scheduling(Simulation):
-    """A run whose only clients are those of schedules."""
+    """A simulation that runs only the schedule workload."""
 
     def __init__(self, seed: int, **options: Any) -> None:
         super().__init__(Options(seed, 3, SECONDS, clients=(), **options))
@@ -40,7 +40,7 @@ class Scheduling(Simulation):
         self._within(3 * RECOVERY_S, lambda: bool(ended), lambda: "the schedules are not checked")
 
     def _check(self) -> None:
-        """The load has checked its own history."""
+        """Do nothing, because the schedule workload checks its own history."""
 
 
 @pytest.mark.parametrize("seed", bounded([1], range(1, 31)))

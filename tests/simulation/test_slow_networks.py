@@ -43,7 +43,7 @@ def cut(run: Run, node: SimNode, *, inbound: bool = True, outbound: bool = True)
 
 
 def insert(run: Run, node: SimNode, values: list[bytes]) -> list[str]:
-    """Begin one request. The returned list gets its status."""
+    """Start an insert, and return a list to which its status is appended when it completes."""
     gateway, statuses = run.simulation.gateway, []
 
     async def send() -> None:

@@ -33,7 +33,7 @@ def formed(nodes: int, cpu_step_s: float, **limits: int) -> Run:
 
 
 def with_long_replay(nodes: int) -> tuple[Run, SimNode]:
-    """Return a cluster and its leader, whose log is worth a snapshot only at a stop."""
+    """Return a cluster and its leader, whose log replay is just slow enough to trigger a snapshot at shutdown."""
     run = formed(nodes, 0.0)
     leader = run.leader()
     insert = modify(inserts=[op.Insert("/a", f"t{number}") for number in range(TASKS)])
@@ -52,7 +52,7 @@ def await_restart(run: Run, node: SimNode) -> int:
 
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_follower_catches_up_from_the_log_after_ten_seconds(changes_leader: bool) -> None:
-    # The same leader keeps the log for that follower. A new one has only what every node keeps.
+    # A leader retains the entries that a lagging follower needs, but a new leader has retained only ``bytes_kept``.
     bytes_kept = CompactionLimits().bytes_kept if changes_leader else 0
     run = formed(3, 0.05, entries_kept=0, bytes_kept=bytes_kept).start_clients()
     counts = run.cluster.coverage.counts

@@ -1,7 +1,7 @@
-"""Time and chance of a simulation: one heap of events, and a hash of everything that happened.
+"""The discrete-event core of the simulation: virtual time, randomness and the trace.
 
-Time is a whole number of nanoseconds and moves only from one event to the next. Chance comes from one seed in
-streams by name, so that leaving one fault out changes no other stream. Knows no clusters.
+Time is an integer number of nanoseconds, and jumps from one event to the next. All randomness derives from one seed, in
+independent named streams, so that omitting a fault changes no other stream.
 """
 
 import heapq
@@ -17,7 +17,7 @@ _TAIL: Final = 4_000  # lines of the trace that are kept for a report
 
 
 class Event:
-    """Something that will happen. ``cancel`` it, or let it come."""
+    """A scheduled action, which can be cancelled."""
 
     __slots__ = ("action", "at_ns")
 
@@ -30,7 +30,7 @@ class Event:
 
 
 class World:
-    """The one clock that is right."""
+    """The event queue and the true time, from which the clocks of the nodes may deviate."""
 
     def __init__(self, seed: str) -> None:
         self.seed = seed
@@ -47,7 +47,7 @@ class World:
         return self.now_ns / NS_PER_S
 
     def random(self, stream: str) -> Random:
-        """A stream of chance of its own. Seeded by a string: the same for every hash seed."""
+        """Return an independent random generator for the name ``stream``. It does not depend on PYTHONHASHSEED."""
         return Random(f"{self.seed}/{stream}")
 
     def at(self, at_ns: int, action: Callable[[], None]) -> Event:
@@ -61,7 +61,7 @@ class World:
         return self.at(self.now_ns + round(seconds * NS_PER_S), action)
 
     def run_until(self, until_s: float, stop: Callable[[], object] = lambda: False) -> None:
-        """Let everything happen up to a time, or until ``stop`` says so."""
+        """Run the events up to the time ``until_s``, or until ``stop()`` is true."""
         until_ns, heap, pop = round(until_s * NS_PER_S), self._heap, heapq.heappop
         while heap and heap[0][0] <= until_ns:
             at_ns, _, event = pop(heap)
@@ -76,15 +76,15 @@ class World:
         self.now_ns = max(self.now_ns, until_ns)
 
     def note(self, line: str) -> None:
-        """Something worth reading happened."""
+        """Add a line to the trace and to its hash."""
         line = f"{self.now_ns / NS_PER_S:10.6f} {line}"
         self.tail.append(line)
         self._hash.update(line.encode())
 
     def note_bytes(self, data: bytes) -> None:
-        """Something happened that nobody wants to read; it counts for the hash."""
+        """Add data to the trace's hash, but not to the readable trace."""
         self._hash.update(b"%d%b" % (self.now_ns, data))
 
     def trace_hash(self) -> str:
-        """Equal for two runs in which the same things happened at the same times."""
+        """Return a hash that is equal for two runs with the same events at the same times."""
         return self._hash.hexdigest()

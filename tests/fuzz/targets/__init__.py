@@ -1,1 +1,1 @@
-"""The targets, one module each; the module's name is the target's."""
+"""The fuzz targets. Each is one module, and has that module's name."""

@@ -1,6 +1,6 @@
-"""The client over HTTP, and a server that says anything: never a wrong success, never another error.
+"""Fuzz the HTTP client with arbitrary responses. It must report no false success, and raise only ``RaftqError``.
 
-The server is real and on loopback: what reads its bytes is the library's own.
+The server listens on a real loopback socket, so that the client's own HTTP parser is tested.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ class Server:
         writer.close()
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop the server and its event loop."""
         self._listening.close()
         self.runner.close()
 
@@ -61,7 +61,7 @@ def _server() -> Server:
 
 
 def fuzz(data: bytes) -> None:
-    """Answer a call with these bytes."""
+    """Answer a client call with a response generated from ``data``, and check the outcome."""
     source, server = Source(data), _server()
     call = source.pick(CALLS)
     body = _body(source)
@@ -106,7 +106,7 @@ def _odd(source: Source, body: bytes) -> bytes:
 
 
 def seeds() -> Iterator[bytes]:
-    """Each call with the response that fits; statuses, types and fields of all kinds."""
+    """Yield each call with each response body, and responses with various statuses, content types and headers."""
     for number in range(len(CALLS)):
         for answer in range(len(ANSWERS)):
             yield bytes((number, answer, 0, 0, 0, 0, 0))

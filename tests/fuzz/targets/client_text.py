@@ -1,4 +1,4 @@
-"""The client over the text protocol, and a node that says anything: never a wrong success, never another error."""
+"""Fuzz the text client with arbitrary replies. It must report no false success, and raise only ``RaftqError``."""
 
 import asyncio
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ LINES: Final = (b"1 error no\n", b"1 error unavailable: none\n", b"- error bad_r
 
 
 class AnyNode(FakeTransport):
-    """Answers what it is asked first with all it has to say, and disconnects."""
+    """Answers the first request with the given chunks of bytes, and disconnects."""
 
     def __init__(self, protocol: _Connection, pieces: list[bytes]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -44,7 +44,7 @@ class AnyNode(FakeTransport):
 
 
 class Channel(TextChannel):
-    """A text channel to such a node."""
+    """A text channel that is connected to a ``FakeNode``."""
 
     def __init__(self, pieces: list[bytes]) -> None:
         super().__init__(Address("raftq", "node", 1))
@@ -58,7 +58,7 @@ class Channel(TextChannel):
 
 
 def fuzz(data: bytes) -> None:
-    """Read replies, and have them answer a call."""
+    """Answer a client call with replies generated from ``data``, and check the outcome."""
     source = Source(data)
     call = source.pick(CALLS)
     said = b"".join(_said(source) for _ in range(source.below(4)))
@@ -85,7 +85,7 @@ def _said(source: Source) -> bytes:
 
 
 def _replies(pieces: list[bytes]) -> list[Reply]:
-    """The replies up to what is none; the same however they are cut."""
+    """Return the replies before the first framing error, and check that the chunking does not affect them."""
     stream = b"".join(pieces)
     single, _ = _read([stream[at : at + 1] for at in range(len(stream))])
     cut, is_cut_good = _read(pieces)
@@ -109,7 +109,7 @@ def _read(pieces: list[bytes]) -> tuple[list[Reply], bool]:
 
 
 def seeds() -> Iterator[bytes]:
-    """Each call with the response that fits it, with others, and with lines that answer nothing."""
+    """Yield each call with each response body, and with unrelated or malformed lines."""
     for number in range(len(CALLS)):
         for answer in range(len(ANSWERS)):
             yield bytes((number, 1, 0, answer, 0, 0))

@@ -1,6 +1,6 @@
-"""Documents of v1: any bytes are a document or refused, and every client can read a value that is accepted.
+"""Fuzz the v1 request documents. Any input is decoded or refused, and every client can read an accepted value.
 
-The first byte chooses: a document made of fields; or any bytes, as a document or as a value.
+The first bytes choose a verb and a mode: a generated document, raw bytes as a document, or raw bytes as a task value.
 """
 
 import json
@@ -30,7 +30,7 @@ ALL: Final = tuple(VERBS.values())
 
 
 class Builder:
-    """A service as building knows it; new ids count from one."""
+    """The part of ``Service`` that is needed to build operations. It generates sequential ids."""
 
     limits = Limits(max_value_bytes=10_000, max_err_bytes=200, max_operations=6)
 
@@ -43,7 +43,7 @@ class Builder:
 
 
 def fuzz(data: bytes) -> None:
-    """Read and build."""
+    """Decode a request or a task value generated from ``data``, and check the result."""
     source = Source(data)
     verb = source.pick(ALL)
     mode = source.below(4)
@@ -68,13 +68,13 @@ def _read(verb: Verb, body: bytes) -> None:
     except Refusal:
         return
     segment = decode_segment(encode_segment(built if type(built) is list else [built]))
-    check_segment(segment)  # what is built here is taken elsewhere
+    check_segment(segment)  # peers must accept every operation that a node builds
     for value in _values(segment):
         _check_value(value)
 
 
 def _values(segment: Any) -> Iterator[bytes]:
-    """Stored JSON values of the parts of a modification."""
+    """Yield the JSON values that the segment's modify operations store."""
     for modify in (op.Modify(*it) for it in segment if it[0] == op.MODIFY):
         more = op.more_of(modify)
         rows: list[Any] = [*starmap(op.Insert, modify.inserts), *starmap(op.Change, modify.changes)]
@@ -84,18 +84,18 @@ def _values(segment: Any) -> Iterator[bytes]:
 
 
 def _check_value(text: bytes) -> None:
-    """What was stored can be read by any client."""
+    """Check that the client decodes a stored value as the standard JSON parser does."""
     said = json.loads(text, parse_int=_integer)
     assert json.loads(json.dumps(decode_json(text)), parse_int=_integer) == said
 
 
 def _integer(digits: str) -> int | float:
-    """Python refuses to parse thousands of digits as an integer."""
+    """Parse an integer, as a float if it is long, because ``int`` refuses thousands of digits."""
     return int(digits) if len(digits) < 21 else float(digits)
 
 
 def _value(_verb: Verb, data: bytes) -> None:
-    """Any bytes as a value in a document."""
+    """Check that ``data`` is either refused as a task value, or readable by clients."""
     try:
         raw = decode(data, msgspec.Raw)
         text = value_text(raw)
@@ -105,7 +105,7 @@ def _value(_verb: Verb, data: bytes) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """Documents of all verbs, from scripts and as bytes; odd values."""
+    """Yield generated documents for all verbs, and raw documents with edge-case values."""
     for number in range(len(ALL)):
         yield bytes((number, 0, 0, *(2, 0, 1, 2, 0, 0, 3, 1) * 10))
         yield bytes((number, 1, 1, *(0, 2, 0, 1, 7, 2, 0, 0, 1) * 12))

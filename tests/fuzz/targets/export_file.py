@@ -1,4 +1,4 @@
-"""The file of an export: whole, it is what was written; changed anywhere, refused, in whatever pieces it comes."""
+"""Fuzz the export file reader. An intact file round-trips and a corrupted file is refused, in any chunking."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -24,7 +24,7 @@ HEADER: Final = ExportHeader(
 
 
 def written(parts: list[bytes]) -> bytes:
-    """The bytes of a file."""
+    """Return an export file that contains ``parts``."""
     writer = Writer()
     pieces = [
         writer.header(HEADER),
@@ -35,7 +35,7 @@ def written(parts: list[bytes]) -> bytes:
 
 
 def read(pieces: list[bytes]) -> list[Frame] | None:
-    """All frames of a whole file; None if it is refused."""
+    """Return the frames of a file, or None if the reader refuses it."""
     reader, frames = Reader(), list[Frame]()
     try:
         for piece in pieces:
@@ -50,7 +50,7 @@ def read(pieces: list[bytes]) -> list[Frame] | None:
 
 
 def fuzz(data: bytes) -> None:
-    """Write, damage and read; or read what is made up with good checksums, or any bytes."""
+    """Read a corrupted file, arbitrary frames with valid checksums, or raw bytes."""
     source = Source(data)
     mode = source.below(4)
     if mode == 3:
@@ -86,7 +86,7 @@ def _payload(source: Source) -> bytes:
 
 
 def seeds() -> Iterator[bytes]:
-    """A file with each kind of damage, frames that are made up, and a whole one as bytes."""
+    """Yield a file with each kind of corruption, crafted frames, and an intact file."""
     for what in range(6):
         yield bytes((0, 2, 3, 65, 66, 67, 2, 70, 71, 0, 1, 90, 0, 60, what, 5, 1, 1, 2))
     yield bytes((2, 3, 1, 0, 2, 2, 4, 1, 2, 3, 4, 3, 1, 1, 0))

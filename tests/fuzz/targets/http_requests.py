@@ -1,6 +1,7 @@
-"""A connection to the HTTP port: any bytes get complete responses and cause no crash; dialects agree.
+"""Fuzz the HTTP server. Any input gets complete responses, and causes no internal error.
 
-The first byte chooses: any bytes in pieces; a v1 document; or a message of EntroQ over REST and over Connect.
+The first byte chooses the mode: raw bytes in chunks, a v1 document, or an EntroQ message, which must get the same
+response over REST and over Connect.
 """
 
 import json
@@ -37,7 +38,7 @@ class Answer(NamedTuple):
 
 
 def fuzz(data: bytes) -> None:
-    """Ask."""
+    """Send requests generated from ``data``, and check the responses."""
     source = Source(data)
     stage = _stage()
     stage.run((_bytes, _v1, _entroq)[source.below(3)](source, stage.node))
@@ -49,7 +50,7 @@ def _stage() -> Stage:
 
 
 def answers(said: bytes) -> list[Answer]:
-    """Whole responses, whatever the method was."""
+    """Split a server's output into responses, and assert that none is truncated."""
     found = []
     while said:
         head, end, rest = said.partition(b"\r\n\r\n")
@@ -164,7 +165,7 @@ def _message(source: Source, names: tuple[str, ...], depth: int) -> dict[str, An
 async def _entroq(source: Source, node: Served) -> None:
     route = source.pick(ENTROQ)
     if route.method == "Claim":
-        return  # it waits as long as its caller does
+        return  # EntroQ's Claim blocks until a task arrives or the client disconnects
     body = (
         source.rest() if source.below(4) == 3 else json.dumps(_message(source, NAMES, 3)).encode()
     )
@@ -182,14 +183,14 @@ async def _entroq(source: Source, node: Served) -> None:
 
 
 def _same(answer: Any) -> Any:
-    """A response without the ids that nodes make."""
+    """Return a response without its ids, which differ between requests."""
     if isinstance(answer, dict):
         return {name: _same(item) for name, item in answer.items() if name != "id"}
     return [_same(item) for item in answer] if isinstance(answer, list) else answer
 
 
 def seeds() -> Iterator[bytes]:
-    """Requests of all dialects, pipelined and broken; documents of each route; messages of each method."""
+    """Yield valid, pipelined and malformed requests, and bodies for each v1 route and EntroQ method."""
     body = b'{"queues":["q"]}'
     length = b"Content-Length: %d\r\n" % len(body)
     heads = [

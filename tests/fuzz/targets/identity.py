@@ -1,4 +1,4 @@
-"""The identity file of a data directory: any bytes are an identity as it was written, or refused in one sentence."""
+"""Fuzz the identity file of a data directory. It is either read as it was written, or refused."""
 
 import zlib
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ def written(identity: NodeIdentity) -> bytes:
 
 
 def fuzz(data: bytes) -> None:
-    """Open what a damaged identity says, or these bytes, with their checksum set right or not."""
+    """Open a corrupted identity file, or raw bytes with or without a valid checksum."""
     source = Source(data)
     mode = source.below(4)
     if mode < 2:
@@ -64,7 +64,7 @@ def _with(content: bytes) -> VirtualDisk:
 
 
 def seeds() -> Iterator[bytes]:
-    """Both kinds of identities, damaged and as they are."""
+    """Yield corrupted and intact files for each of ``IDENTITIES``."""
     for number, identity in enumerate(IDENTITIES):
         yield bytes((number, 0, 0, 70, 0, 3))
         yield bytes((2,)) + written(identity)

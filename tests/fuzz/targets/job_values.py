@@ -1,4 +1,4 @@
-"""The values of jobs and workflows, as any program may write them: a worker treats them as data, and carries on."""
+"""Fuzz the arguments and headers of jobs and workflows. They must neither execute code nor stop the worker."""
 
 import random
 from collections.abc import Iterator
@@ -38,7 +38,7 @@ FIELDS: Final = (*JobHeader.__struct_fields__, "unknown")
 JUNK: Final = tuple(each for each in (*ODD, *NUMBERS, *TEXTS) if not isinstance(each, bytes))
 ERROR_FIELDS: Final = ("code", "args", "add_note", "__notes__", "__cause__", "__class__", "lineno")
 
-touched: list[str] = []  # the code that a value has made run
+touched: list[str] = []  # records code that deserialization must not run, but did
 
 
 class Stop(pydantic.BaseModel):
@@ -79,7 +79,7 @@ def fuzz(data: bytes) -> None:
 
 
 def _run(values: list[tuple[dict[str, Any], dict[str, Any]]]) -> None:
-    """A function that was called has succeeded, so its task must finish. No value may stop the worker."""
+    """Run each value as a job and as a workflow. Check that the worker survives, and finishes each task it calls."""
     app, calls = raftq.App("/fuzz"), list[int]()
 
     @app.job(keep="1h", attempts=1)
@@ -144,6 +144,6 @@ def _stored_error(source: Source) -> StoredError:
 
 
 def seeds() -> Iterator[bytes]:
-    """Random choices, because every input means something."""
+    """Yield random bytes, because every input is valid for this target."""
     for seed in range(8):
         yield random.Random(seed).randbytes(200)

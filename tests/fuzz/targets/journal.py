@@ -1,6 +1,6 @@
-"""A log is written, damaged and read again: what comes back was written, or the file is refused.
+"""Fuzz the recovery of the write-ahead log. It must return a state that was once written, or refuse the files.
 
-The first byte chooses: a real log with damage, or records whose checksums are right and which say anything.
+The first byte chooses the mode: a real log with corruption, or arbitrary records with valid checksums.
 """
 
 from collections.abc import Iterator
@@ -31,17 +31,17 @@ REFUSED: Final = (CorruptError, UnsupportedFormatError)
 
 
 class History:
-    """A WAL with all that it has ever held."""
+    """A write-ahead log, and a model of every state that it has been in."""
 
     def __init__(self) -> None:
         self.node = WalNode()
         self.states: list[dict[int, tuple[int, bytes]]] = [{}]
-        self.bases = [0]  # of each state: the index before its first entry
-        self.dropped = 0  # entries up to this one may be gone
+        self.bases = [0]  # for each state, the index before its first entry
+        self.dropped = 0  # entries up to this index may have been compacted
         self.synced: dict[Position, int] = {}  # where a sync ended -> the state that it covers
 
     def play(self, source: Source) -> None:
-        """Do what the source says."""
+        """Run the log operations that ``source`` chooses, and then sync."""
         steps = (self._append, self._append, self._append, self._sync, self._sync, self._truncate,
                  self._drop, self._mark, self._reset)  # fmt: skip
         for _ in range(source.below(MAX_STEPS)):
@@ -93,7 +93,7 @@ class History:
             job()
 
     def covered_by(self, disk: VirtualDisk) -> int:
-        """The newest state that a MARK knows, undamaged on this disk, to be on disk."""
+        """Return the number of the newest state that an intact MARK record on ``disk`` proves to be durable."""
         covered = [0]
         for path in disk.paths():
             data, seed = disk.content(path), segment_seed(IDENTITY, int(path.stem))
@@ -103,7 +103,7 @@ class History:
 
 
 def fuzz(data: bytes) -> None:
-    """Play a script, damage the files, open them."""
+    """Write a log, corrupt its files, and check the recovery."""
     source = Source(data)
     if source.below(4) == 3:
         _crafted(source)
@@ -159,7 +159,7 @@ def _crafted(source: Source) -> None:
     if wal.memory.last_index < 2**64 - 1:
         wal.append(max(wal.memory.last_term, 1), b"one more")
         node.sync()
-        with suppress(*REFUSED):  # what no WAL writes may be refused a write later
+        with suppress(*REFUSED):  # a crafted log may also be refused at the second start
             node.restart()
 
 
@@ -180,7 +180,7 @@ def _segment(source: Source, number: int) -> bytes:
 
 
 def seeds() -> Iterator[bytes]:
-    """Logs of one and of several segments, and each kind of damage; records that fit."""
+    """Yield logs of one and of several segments, each kind of corruption, and crafted records."""
     appends = bytes((0, 0, 3))
     yield (
         bytes((0, 9)) + appends * 3 + bytes((3, 5, 0, 3)) + bytes((1, 0)) + bytes((1, 0, 60, 0, 3))

@@ -1,4 +1,4 @@
-"""Bytes of log entries, their origins, member lists and formats: a value that round-trips, or CodecError."""
+"""Fuzz the decoders of log entries and their parts. Any input either round-trips or raises ``CodecError``."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -24,7 +24,7 @@ MEMBERS: Final = (Member("n1", "h:1", True, "b1"), Member("n2", "h:2", False, "b
 
 
 def fuzz(data: bytes) -> None:
-    """Read the rest as what the first byte says."""
+    """Choose a decoder by the first byte, and pass it the remaining bytes."""
     source = Source(data)
     reader = source.pick((_entry, _head, _sent, _members, _base, _format, _command))
     try:
@@ -86,12 +86,12 @@ def _command(data: bytes) -> None:
         why = str(error)
     else:
         return
-    # Operations are checked before they are logged; what they are made of is not checked again.
+    # Only proposals (0x11) may fail when applied: their operations are validated before logging, and not again.
     assert "cannot be applied" not in why or data[:1] == b"\x11"
 
 
 def seeds() -> Iterator[bytes]:
-    """Each kind as nodes write it."""
+    """Yield valid inputs for each decoder."""
     segment = encode_segment([op.Tick(), op.Forget(op.FORGET, (), ("k",))])
     entry = encode_entry(1_800_000_000_000, 2**63 + 1, [segment, segment])
     yield b"\0" + entry

@@ -1,6 +1,7 @@
-"""Segments of operations: what is taken from a peer can be applied, and the state continues from a snapshot alike.
+"""Fuzz the batches of operations (segments) that peers send.
 
-The first byte chooses: any bytes as a segment, or operations of good shape whose fields say anything.
+An accepted segment must apply without an error, and the resulting state must survive a snapshot. The first byte chooses
+the mode: raw bytes, or well-typed operations with arbitrary field values.
 """
 
 from collections.abc import Callable, Iterator
@@ -44,7 +45,7 @@ TAGS: Final = {shape: shape.__struct_config__.tag for shape in (*OPERATIONS, *RE
 
 
 def made(type_: Any, source: Source) -> Any:
-    """Make a value of a shape's type."""
+    """Generate a value of ``type_``."""
     if TAGS.get(type_) == KEY and type_ in RECORDS:
         name = source.pick(list(OUTCOMES))
         answer = made(checks.type_of(OUTCOMES[name][0]), source)
@@ -59,7 +60,7 @@ def made(type_: Any, source: Source) -> Any:
 
 
 def _bounded(arguments: tuple[Any, ...], source: Source) -> int | str:
-    """Make a number, or the one text that has a form of its own: a rate."""
+    """Generate a value of a constrained type: an integer within its bounds, or a rate such as "100/s"."""
     if arguments[0] is str:
         return source.pick(["100/s", "7/m", "1/h"])
     number = source.pick(NUMBERS)
@@ -106,7 +107,7 @@ def checked(segment: bytes) -> list[Any] | None:
 
 
 def fuzz(data: bytes) -> None:
-    """Take segments as from a peer, apply them, and continue from a snapshot."""
+    """Validate and apply segments, and compare the state with a copy that is restored from a snapshot."""
     source = Source(data)
     machine, follower = machines = Machine(), Machine()
     is_raw = source.below(3) == 2
@@ -126,7 +127,7 @@ def fuzz(data: bytes) -> None:
             if taken is None:
                 carried = [it[-1] if it[0] == op.UPLOADED else it for it in operations]
                 assert any(it[0] in (op.IMPORT, op.MOVE_PREFIX) for it in carried)
-                continue  # a part with records that are none
+                continue  # only imports and moves can contain malformed records
         _apply(machines, operations, source)
         if is_raw:
             break
@@ -150,7 +151,7 @@ def _apply(machines: tuple[Machine, Machine], operations: list[Any], source: Sou
 def _copy(machine: Machine) -> Machine:
     chunks = [decode_chunk(encode_chunk(records)) for records in machine.snapshot(7)]
     for records in chunks:
-        check_snapshot(records)  # another node will take it
+        check_snapshot(records)  # peers must accept every snapshot that a node writes
     return restore(chunks)
 
 
@@ -170,7 +171,7 @@ def _compare(machine: Machine, copy: Machine) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """Segments as nodes make them, and scripts of several kinds of operations."""
+    """Yield valid segments, and inputs that generate each kind of operation."""
     insert = _insert("c")
     operations: list[Any] = [
         (op.CLAIM, op.RequestHeader("k1", b"m"), "w1", ("/q", "a"), 1_000, 2, True, True),

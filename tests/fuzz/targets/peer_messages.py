@@ -1,7 +1,7 @@
-"""Frames between members: a malformed one is refused without effect; no other crashes the engine.
+"""Fuzz the Raft messages. A malformed frame is refused without effect, and no frame crashes the engine.
 
-The first byte chooses: frames are read and written back, or a live engine of three is given them by ``n2``: any bytes, or
-messages of good shape whose fields say anything.
+The first byte chooses the mode: a round trip through the codec, or delivery to one engine of a three-node cluster. The
+engine gets raw bytes, or well-typed messages with arbitrary field values.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ CHECKS: Final = messages._KINDS
 
 
 def fuzz(data: bytes) -> None:
-    """Return frames to the codec, or to an engine."""
+    """Pass frames to the codec, or to a running engine."""
     source = Source(data)
     if source.below(2):
         asyncio.run(_engine(source))
@@ -74,7 +74,7 @@ async def _engine(source: Source) -> None:
         node.engine.on_received()
         await group.settle()
         await group.pass_s(source.pick((0, 0, 0.1)))
-    # Two leaders in one term, or an acknowledgement of missing entries, violate Raft: the node stops.
+    # Forged messages can show two leaders in one term, which rightly stops the node. Any other crash is a bug.
     upset = [sentence for sentence in node.failures if "has failed:" in sentence]
     assert not [sentence for sentence in upset if "TwoLeadersError" not in sentence], upset
     group.stop()
@@ -82,11 +82,12 @@ async def _engine(source: Source) -> None:
 
 
 def made(source: Source, term: int) -> Any:
-    """A message of good shape."""
+    """Generate a well-typed message."""
     kind, checks = source.pick(list(CHECKS.values()))
     fields = [_field(source, check) for check in checks]
     if source.below(4) and fields and type(fields[0]) is int:
-        fields[0] = term + source.pick((0, 0, 0, 1))  # mostly one that is looked at
+        # Use a current term, so that the engine does not ignore the message as stale.
+        fields[0] = term + source.pick((0, 0, 0, 1))
     return kind(*fields)
 
 
@@ -108,7 +109,7 @@ def _field(source: Source, check: Any) -> Any:
 
 
 def seeds() -> Iterator[bytes]:
-    """A message of each kind as bytes, and for an engine; rows of all shapes."""
+    """Yield each kind of message, both for the codec and for an engine."""
     for number in range(len(CHECKS)):
         script = bytes((number, *(1, 0, 1, 1) * 8))
         yield b"\0" + encode(made(Source(script), 1))

@@ -1,4 +1,4 @@
-"""Requests and responses between nodes, members or not: a value that round-trips, or PeerError."""
+"""Fuzz the decoders of join and handshake messages. Any input either round-trips or raises ``PeerError``."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -19,7 +19,7 @@ READERS: Final[tuple[tuple[Callable[[bytes], Any], Callable[[Any], bytes]], ...]
 
 
 def fuzz(data: bytes) -> None:
-    """Read the rest as what the first byte says."""
+    """Choose a decoder by the first byte, and pass it the remaining bytes."""
     source = Source(data)
     read, write = source.pick(READERS)
     try:
@@ -33,7 +33,7 @@ def fuzz(data: bytes) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """Each of them, and nesting without end."""
+    """Yield each kind of message, and malformed and deeply nested inputs."""
     members = encode_members([Member("n1", "h:1", True, "b1")])
     for request in (
         join_messages.IdentifyRequest(),

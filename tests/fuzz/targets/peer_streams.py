@@ -1,6 +1,6 @@
-"""What comes over a peer connection: garbage closes that connection, whatever was said before, and nothing else.
+"""Fuzz the byte stream of a peer connection. Garbage at any point closes that connection, and has no other effect.
 
-The first byte chooses the side: a connection that was accepted, one that this node made, or a reader of frames alone.
+The first byte chooses what is tested: an inbound connection, an outbound connection, or only the frame reader.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ LIMITS: Final = (1, 20, MAX_HELLO_BYTES, MAX_FRAME_BYTES)
 
 
 class Host:
-    """A network with its owner: lets ``n2`` of its cluster in, and counts."""
+    """A fake of the network and its callbacks. It admits peers of its own cluster, and records what it receives."""
 
     address = "127.0.0.1:7678"
 
@@ -72,7 +72,7 @@ class Host:
         pass
 
     def on_received(self) -> None:
-        """Nothing is done with them."""
+        """Do nothing, because the frames are only recorded."""
 
     async def on_ask(self, peer: PeerIdentity, question: bytes) -> bytes:
         if question.startswith(b"\xc1"):
@@ -80,7 +80,7 @@ class Host:
         return b"%d of %b" % (len(question), peer.node_id.encode(errors="replace"))
 
     def on_connected(self, connection: InboundConnection) -> None:
-        """It is looked at by the test alone."""
+        """Do nothing, because the target already has the connection."""
 
     def check_running(self, hello: Hello) -> str:
         return ""
@@ -97,7 +97,7 @@ class Host:
 
 
 def fuzz(data: bytes) -> None:
-    """Say these bytes, in pieces."""
+    """Feed ``data`` in chunks to a connection or to the frame reader."""
     source = Source(data)
     side = source.below(3)
     if side == 2:
@@ -147,7 +147,7 @@ async def _accepted(source: Source) -> None:
 
 
 def _stream(source: Source) -> list[bytes]:
-    """A hello that is good or near it, and then anything."""
+    """Return the chunks of a stream: usually a valid or nearly valid hello, followed by arbitrary bytes."""
     said = b""
     if source.below(4):
         hello = Hello(
@@ -201,7 +201,7 @@ async def _dialled(source: Source) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """Both sides of a handshake, and frames behind it."""
+    """Yield both sides of a handshake, followed by frames."""
     frames = b"".join(
         frame_header(frame) + frame
         for frame in (encode(AppliedHashRequest(1)), encode(StatusUpdate({"a": 1})))

@@ -1,4 +1,4 @@
-"""A snapshot file: with any byte changed it is refused; what checksums alone vouch for is read or refused."""
+"""Fuzz the snapshot file reader. It refuses any corruption, and never crashes on a file with valid checksums."""
 
 import zlib
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ def written(chunks: list[bytes], config: bytes) -> bytes:
 
 
 def read(content: bytes) -> tuple[bytes, list[bytes]] | None:
-    """Config and chunks, None if it is refused."""
+    """Return a snapshot file's configuration and chunks, or None if the reader refuses it."""
     disk = VirtualDisk()
     disk.make_directory(DIRECTORY)
     disk.replace(PATH, content)
@@ -43,7 +43,7 @@ def read(content: bytes) -> tuple[bytes, list[bytes]] | None:
 
 
 def fuzz(data: bytes) -> None:
-    """Write, damage and read; or read what is made up with good checksums."""
+    """Read a corrupted snapshot, or a crafted snapshot with valid checksums."""
     source = Source(data)
     if source.below(3) == 2:
         _crafted(source)
@@ -81,7 +81,7 @@ def _crafted(source: Source) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """A snapshot with each kind of damage, and one that is made up."""
+    """Yield a snapshot with each kind of corruption, and a crafted snapshot."""
     for what in range(6):
         yield bytes((0, 2, 3, 65, 66, 67, 2, 70, 71, 1, 90, 0, 0, 60, what, 5, 1, 1))
     yield bytes((2, 2, 1, 1, 1, 0, 2, 3, 65, 66, 67, 1, 1, 70, 1, 1, 1, 0))

@@ -1,6 +1,7 @@
-"""A snapshot that comes in chunks from a leader: installed as it was sent, or refused with nothing changed.
+"""Fuzz snapshot installation. A follower installs exactly what was sent, or refuses it and keeps its state.
 
-Records are those of a real state, some of their fields replaced; checksums are right, or bytes are damaged on the way.
+The snapshot holds the records of a real state, with some fields replaced. Its checksums are valid, unless it is also
+corrupted in transit.
 """
 
 import asyncio
@@ -80,7 +81,7 @@ def file_of(chunks: list[bytes], config: bytes) -> bytes:
 
 
 def changed(source: Source) -> list[bytes]:
-    """Chunks of records, some of which say something else."""
+    """Return the chunks of a snapshot in which some records are modified, duplicated or deleted."""
     records: list[Any] = [list(record) for record in RECORDS]
     for _ in range(source.below(4)):
         at = source.below(len(records))
@@ -114,7 +115,7 @@ def _put(source: Source, record: list[Any]) -> None:
 
 
 def fuzz(data: bytes) -> None:
-    """Send a changed snapshot."""
+    """Send a mutated snapshot to a follower, and check the follower's state."""
     asyncio.run(_install(Source(data)))
 
 
@@ -138,12 +139,13 @@ async def _install(source: Source) -> None:
         assert machine is not None
         assert follower.applier.machine.digest() == machine.digest()
         if len({task.seq for task in machine.tasks.values()}) < len(machine.tasks):
-            return  # one number for two tasks: of good shape, and a lie
+            return  # two tasks share a ``seq``: the snapshot is well-formed, but inconsistent
         later_ms = min(machine.now_ms + 10**9, 2**53)
         claim = op.Claim(
             op.CLAIM, op.RequestHeader("key3", b"m"), "w", ("/q", "/later"), 1, 9, True
         )
-        machine.apply(machine.index + 1, later_ms, 1, [[op.Tick(), claim]])  # it can continue
+        # The restored state machine must be able to apply further entries.
+        machine.apply(machine.index + 1, later_ms, 1, [[op.Tick(), claim]])
         machine.digest()
     else:
         assert follower.applier.machine.digest() == before
@@ -181,7 +183,7 @@ def _restored(chunks: list[bytes]) -> Machine | None:
 
 
 def seeds() -> Iterator[bytes]:
-    """As it is, damaged, and with a field of each record replaced."""
+    """Yield an intact snapshot, a corrupted snapshot, and snapshots with a field of each record replaced."""
     yield bytes((0, 5))
     yield bytes((0, 5, 0, 0, 2, 0, 0, 99, 0, 3, 1))
     yield bytes((0, 5, 0, 0, 0, 1, 2, 1, 1, 0, 3))

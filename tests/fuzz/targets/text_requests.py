@@ -1,4 +1,4 @@
-"""The text protocol's parser: the same requests however the bytes are cut, those of the grammar, in bounded memory."""
+"""Fuzz the text protocol's parser. In any chunking, it must agree with a reference model and use bounded memory."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -11,7 +11,7 @@ MAX_BODIES: Final = (120, 16, 1, 5_000)
 
 
 def read(pieces: list[bytes], max_body_bytes: int) -> tuple[list[Request], bool]:
-    """Feed pieces to a new parser; return the requests, the broken one without its message."""
+    """Parse chunks. Return the requests, with error messages blanked, and the parser's ``sends_nul_after_ack``."""
     parser = RequestParser(max_body_bytes)
     requests: list[Request] = []
     for piece in pieces:
@@ -22,7 +22,7 @@ def read(pieces: list[bytes], max_body_bytes: int) -> tuple[list[Request], bool]
 
 
 def fuzz(data: bytes) -> None:
-    """Parse it whole, in pieces, byte by byte, and as the model does."""
+    """Check that parsing the input whole, in chunks and byte by byte gives the same requests as the model."""
     source = Source(data)
     max_body_bytes = source.pick(MAX_BODIES)
     pieces = source.pieces(stream := source.rest())
@@ -36,7 +36,7 @@ def fuzz(data: bytes) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """Requests of every verb, right and nearly right, and several in a row."""
+    """Yield valid and nearly valid requests for every verb, and pipelined requests."""
     body = b'{"queues":["q"]}'
     lines = [
         b"1 deq q\n", b"2 ack q 1\n", b"3 ack q 1\n\0", b"4 enq q 3 abc\n", b"5 ping\n", b"6 help\r\n",

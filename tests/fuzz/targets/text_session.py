@@ -1,4 +1,4 @@
-"""A connection to the text port: any bytes get replies, one for each request, and cause no crash."""
+"""Fuzz the text server. Any input gets at most one reply for each request, and causes no internal error."""
 
 import asyncio
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ LIMITS: Final = Limits(
 
 
 def fuzz(data: bytes) -> None:
-    """Say these bytes in pieces, and disconnect."""
+    """Send ``data`` in chunks, disconnect, and check the replies."""
     asyncio.run(_talk(Source(data)))
 
 
@@ -41,7 +41,7 @@ async def _talk(source: Source) -> None:
 
 
 def replies_of(said: bytes) -> list[Reply]:
-    """What a server said, which must be whole replies."""
+    """Parse a server's output, and assert that no reply is truncated."""
     parser = ReplyParser()
     replies = parser.feed(said)
     assert parser._buffered_bytes == 0, "half a reply"
@@ -49,7 +49,7 @@ def replies_of(said: bytes) -> list[Reply]:
 
 
 def _match(stream: bytes, replies: list[Reply]) -> None:
-    """Each request has one reply at most, and none has another rid."""
+    """Check that each request has at most one reply, and that no reply has an unknown request id."""
     requests = RequestParser(LIMITS.max_body_bytes).feed(stream)
     asked = sorted(CONNECTION_RID if rid == b"-" else int(rid) for _, rid, _, _ in requests)
     answered = sorted(reply.rid for reply in replies)

@@ -1,4 +1,7 @@
-"""Term and vote, and what is known of other nodes' logs: damaged, they are the last state or refused."""
+"""Fuzz the files that store the term and vote, and the log positions of peers.
+
+A corrupted vote file yields the latest state, or is refused. A corrupted positions file may yield an earlier state.
+"""
 
 import zlib
 from collections.abc import Iterator
@@ -21,7 +24,7 @@ VOTES: Final = DIRECTORY / hard_state.HARD_STATE_NAME
 
 
 def fuzz(data: bytes) -> None:
-    """Vote some times, damage the file, open it; or open what a checksum alone vouches for."""
+    """Open a corrupted vote or positions file, or a crafted vote file with valid checksums."""
     source = Source(data)
     disk = VirtualDisk()
     disk.make_directory(DIRECTORY)
@@ -48,7 +51,7 @@ def _votes(source: Source, disk: VirtualDisk) -> None:
         assert disk.content(VOTES) != written, "refused, and undamaged"
         return
     assert (found.term, found.voted_for) == last
-    again = _opened(disk)  # what it has repaired
+    again = _opened(disk)  # the first open may have repaired the file
     assert (again.term, again.voted_for) == last
 
 
@@ -89,7 +92,7 @@ def _witness(source: Source, disk: VirtualDisk) -> None:
 
 
 def seeds() -> Iterator[bytes]:
-    """One of each kind, with each kind of damage to it."""
+    """Yield both files with each kind of corruption, and a crafted vote file."""
     for mode in (0, 3):
         for what in range(6):
             yield bytes((mode, 3, 1, 1, 2, 2, 1, 3, 0, 0, 40, what, 2, 1, 9, 9))

@@ -1,1 +1,1 @@
-"""Everything that can go wrong, by what it goes wrong with. Each fault is a function of the fault context and a random generator."""
+"""The nemesis: faults, grouped by component. Each is a function of a ``FaultContext`` and a random generator."""
