@@ -24,7 +24,7 @@ from raftq_cluster.service.service import STOPPING
 MAX_UNAUTHENTICATED: Final = 256
 # How many refused connections can stay open to receive an error. Further ones are closed without an error.
 MAX_REFUSED: Final = 64
-WARNING_S: Final = 60.0  # how long a refused connection is reported
+WARNING_S: Final = 60.0  # how long the node shows a warning after it has refused a connection
 
 # With these TCP keep-alive settings, the kernel detects a dead peer after about two minutes.
 KEEPALIVE_IDLE_S: Final = 60
@@ -62,7 +62,10 @@ class LimitedConnection(Hashable, Protocol):
         ...
 
     def turn_away(self) -> None:
-        """Make the client reconnect if that may help it, because this node cannot serve. Answer its requests first."""
+        """Answer the pending requests and close, if the client may do better on another node.
+
+        Called while this node cannot serve.
+        """
         ...
 
     def abort(self) -> None:
@@ -82,7 +85,8 @@ class ConnectionLimits(Generic[T]):
     def __init__(self, max_connections: int, timeouts: T, *, requires_token: bool = False) -> None:
         self.timeouts = timeouts
         self.is_draining = False
-        self.has_outage: Callable[[], bool] = bool  # set by the server
+        # Returns whether the node is unable to serve. ``Server`` replaces this default, which returns False.
+        self.has_outage: Callable[[], bool] = bool
         self._warns_until_s = -math.inf
         self.all_closed = asyncio.Event()  # set while no connection is open
         self.all_closed.set()
@@ -150,7 +154,8 @@ class ConnectionLimits(Generic[T]):
         if tenant is not None and refused is None:
             self._release_slot(connection)
             connection.tenant = tenant
-        elif connection.tenant is not None:  # it loses the token that it had
+        elif connection.tenant is not None:
+            # The new token was not accepted, so the connection also loses its previous token.
             self._release_slot(connection)
             connection.tenant = None
             self._add_unauthenticated(connection)

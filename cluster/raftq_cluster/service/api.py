@@ -62,7 +62,7 @@ class ServiceApi(Protocol):
 
     @property
     def quotas(self) -> Quotas:
-        """What all clients of the node share. Use it in the name of ``tenant``."""
+        """The quotas that all clients of the node share. Charge this client's use to ``tenant``."""
         ...
 
     @property
@@ -82,7 +82,10 @@ class ServiceApi(Protocol):
         ...
 
     def while_authorized(self) -> AbstractAsyncContextManager[None]:
-        """Return a context for a wait. It ends the wait with a ``Refusal`` if the token expires or loses a permission."""
+        """Return a context for a wait.
+
+        It ends the wait with a ``Refusal`` if the token expires or loses a permission.
+        """
         ...
 
     def status(self) -> Status:

@@ -60,8 +60,8 @@ async def export_file(
 ) -> AsyncIterator[bytes]:
     """Yield the chunks of a file with the whole current state. If you stop early, close the iterator.
 
-    With ``stale``, export this node's state without asking the leader. It may lack the latest changes. With ``shard``, the
-    chunks are one section of a file that covers ``shards``.
+    With ``stale``, export this node's state without asking the leader. It may lack the latest changes. With ``shard``,
+    the chunks are one section of a file that covers ``shards``.
 
     Raises:
         Refusal: ``unavailable``.
@@ -75,7 +75,8 @@ async def export_file(
                     yield writer.header(_header(backend, record, shard, shards))
                 elif part := parts.add(record):
                     yield writer.part(encode_chunk(part))
-                    await asyncio.sleep(0)  # or a fast client would block the event loop
+                    # Yield to the event loop, which the export would otherwise block as long as the client keeps up.
+                    await asyncio.sleep(0)
         if part := parts.flush():
             yield writer.part(encode_chunk(part))
         yield writer.footer(RecordCounts(**parts.counts), parts.digest)
@@ -139,7 +140,8 @@ class IncomingFile:
         # ``open`` sets these from the header.
         self.id = ""
         self.seq = 0  # the last insertion number of the exporting store
-        self._footer: Footer | None = None  # of the section that is imported
+        # The footer of the imported section, once it has been read.
+        self._footer: Footer | None = None
 
     async def open(self) -> ExportHeader:
         """Read up to the header of the section that belongs to this node's shard.
@@ -152,7 +154,9 @@ class IncomingFile:
         shard = self._shard
         if frame.shards:
             is_own = shard in frame.shards if shard else len(frame.shards) == 1
-        else:  # a store without shards is what the default shard was at first
+        else:
+            # A file from a cluster without shards may replace only the data of the default shard, which is what such a
+            # cluster becomes when shards are added.
             is_own = self._is_default_shard or not self.replaces
         if not is_own:
             source = (
@@ -198,13 +202,15 @@ class IncomingFile:
         """
         # Continue reading after the footer, so that the reader refuses any bytes that follow it.
         while (frame := await self._read_frame()) is not None:
-            if self._footer is not None:  # the section of another shard
+            if self._footer is not None:
+                # This shard's section has ended, so the frame belongs to another shard.
                 continue
             if isinstance(frame, Footer):
                 self._footer = frame
             elif isinstance(frame, Part):
                 self._check_capacity()
-                # Without shards, a prefix that has moved away would stay unavailable.
+                # On a node without shards, drop the records about moved prefixes. Otherwise a prefix that had moved to
+                # another shard would stay unavailable.
                 yield [
                     one for one in _decode_part(frame) if self._shard or one[0] != snapshot.PREFIX
                 ]
@@ -278,7 +284,7 @@ async def _chunks_of(file: IO[bytes]) -> AsyncIterator[bytes]:
 
 
 def _discard(file: IO[bytes]) -> None:
-    with suppress(OSError):  # a flush to a full disk
+    with suppress(OSError):  # closing flushes the file, which fails if the disk is full
         file.close()
 
 
@@ -298,7 +304,8 @@ async def _verify(incoming: IncomingFile) -> None:
     context: Sequence[Any] = ()
     async for records in incoming.parts():
         for record in records:
-            if record != context:  # a part repeats the record of the queue or set that it continues
+            # A part that continues a queue or doc set repeats its record. Leave that repetition out of the digest.
+            if record != context:
                 digest.add(record)
             if record[0] in (snapshot.QUEUE, snapshot.DOC_SET):
                 context = record

@@ -29,13 +29,17 @@ from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 MAX_PERIODS: Final = 1_000
-MAX_GAPS: Final = 100  # in a response; the newest ones
+# The most gaps in one response. The newest are kept.
+MAX_GAPS: Final = 100
 _EVERYTHING: Final[Grants] = ((EVERYWHERE, permissions.ALL),)
 T = TypeVar("T")
 
 
 class HistoryView:
-    """The history as one client may use it. Methods raise ``Refusal``: ``forbidden``, ``invalid``, or the history's."""
+    """The job history, restricted to one client's permissions.
+
+    Its methods raise ``Refusal``: ``forbidden``, ``invalid``, or the code of a ``BackendError`` from the history.
+    """
 
     def __init__(
         self,
@@ -63,7 +67,8 @@ class HistoryView:
         name = paths.name_of(request.path)
 
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
-            # Only a search of one queue, such as a function's, can use the index of queues.
+            # If there are no records below the path, search for it as a single queue, because only such a search can
+            # use the index on queues.
             is_one = name and not (yield from search.has_rows([f"{name}/*"]))
             narrowed = replace(request, queue=name) if is_one else request
             page, cursor = yield from search.records(narrowed, readable, now_ms)
@@ -99,7 +104,8 @@ class HistoryView:
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
         generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
-        rows, coverage = await self._read(generator, ())  # deletions leave the statistics
+        # Pass no patterns, because deletions of records do not affect the statistics.
+        rows, coverage = await self._read(generator, ())
         periods = [
             wire.Period(
                 at=at,
@@ -128,7 +134,10 @@ class HistoryView:
         return wire.DeleteReply(deleted=await self._run(delete))
 
     async def _deletable(self, request: wire.DeleteRequest, *, has_filter: bool) -> list[str]:
-        """Return the patterns of a deletion. They need ``read`` too, so that a search shows what would be deleted."""
+        """Check the permissions for a deletion, and return the queue patterns that it applies to.
+
+        It needs ``read`` besides ``admin``, so that the client can preview it with a search.
+        """
         if not request.path:
             for permission in (permissions.ADMIN, permissions.READ):
                 if not covers(self._grants, permission, request.queue or EVERYWHERE):
@@ -167,7 +176,10 @@ class HistoryView:
         return readable
 
     def _readable(self, pattern: str | UnsetType, path: str | UnsetType) -> list[str] | None:
-        """Return the patterns that the client may read, of a path or of all; None for all that ``pattern`` matches."""
+        """Return the queue patterns that the client may read, within ``path`` if that is given.
+
+        Return None if no filter is needed, because the client may read everything that ``pattern`` matches.
+        """
         if not path and covers(self._grants, permissions.READ, pattern or EVERYWHERE):
             return None
         if not path and pattern and not pattern.endswith("*"):
@@ -185,7 +197,7 @@ class HistoryView:
         return await self._run(partial(self._history.read, with_coverage(), patterns))
 
     async def _run(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Await a call of the history. A tenant has only a few at a time, so that it cannot crowd out the others."""
+        """Await a call of the history. Limit each tenant's concurrent calls, so that it cannot crowd out others."""
         try:
             async with self._quotas.slow_reads[self._tenant]:
                 return await call()
@@ -198,7 +210,7 @@ def _cursor_text(ended: int, position: int) -> str:
 
 
 def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
-    """Return the document for a record, whose row follows those of its earlier attempts."""
+    """Return the document for a record. The last row is the record itself, and the others are earlier attempts."""
     row = rows[-1]
     details = json.decode(row.details or "{}", type=Details)
     return wire.Record(
@@ -261,7 +273,10 @@ def _attempt(row: Row) -> wire.Attempt:
 def _gaps(
     coverage: Coverage, queue: str, readable: Sequence[str] | None, since: int, until: int
 ) -> list[wire.Gap]:
-    """Return the gaps of a request's readable queues that overlap a time range. An ``until`` of 0 leaves its end open."""
+    """Return the periods between ``since`` and ``until`` for which records of the requested queues may be missing.
+
+    Only readable queues count. An ``until`` of 0 means no upper bound.
+    """
     gaps = [wire.Gap(since=gap.since, until=gap.until, reason="missed") for gap in coverage.gaps]
     evicted = [
         it.until

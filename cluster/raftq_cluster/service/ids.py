@@ -13,7 +13,8 @@ from typing import Final
 
 _ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's: no i, l, o, u
 _PREFIX_CHARS: Final = 12
-# A dry run tests 1,000 ids in 15 ms, so finding one of 2**64 takes millions of years.
+# The length of the random suffix. A client can test 1,000 ids in 15 ms with a dry run, so guessing one of 2**64
+# suffixes takes millions of years.
 _SUFFIX_BYTES: Final = 8
 _LOW_DIGITS: Final = [f"{number:02x}" for number in range(256)]
 

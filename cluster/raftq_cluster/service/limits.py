@@ -15,16 +15,18 @@ class Limits:
     # These are settings, which ``config.settings`` describes for the manual.
     max_body_bytes: int = body_limit(DEFAULT_VALUE_BYTES)  # size of a request
     max_value_bytes: int = DEFAULT_VALUE_BYTES  # size of one value, result or doc
-    max_operations: int = 1_000  # inserts, changes, deletes and so on in one modify
+    max_operations: int = 1_000  # the most inserts, changes, deletes and other parts in one modify
     # With less free disk space, inserts are refused. The remaining space is for finishing the existing tasks.
     min_disk_free_bytes: int = 64 * 2**20
     max_waiters: int = 10_000  # claims waiting at this node
     max_connections: int = 4_096  # per listener
     # Requests a second on one text connection; further requests are delayed. 0 means no limit.
     max_text_rate: int = 0
-    # Size of the values, headers and error texts in memory, plus each task's overhead. At this size, inserts are refused.
+    # Size of the values, headers and error texts in memory, plus each task's overhead. At this size, inserts are
+    # refused.
     max_stored_bytes: int = 4 * 2**30
-    # The same with the values outside memory; 0 means no limit. Only PostgreSQL has one, as a node cannot see its disk.
+    # Like ``max_stored_bytes``, but including the values that are not in memory; 0 means no limit. It is only for
+    # PostgreSQL, because a node cannot see how full the database's disk is.
     max_database_bytes: int = 0
 
     # These are not settings. The manual takes their descriptions from the annotations.

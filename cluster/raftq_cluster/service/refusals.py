@@ -41,9 +41,13 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
         self.retry_after_ms = RETRY_AFTER_MS if retry_later else None
 
     def add_effect(self, effect: str) -> None:
-        """Record what earlier steps of the request may have left. A passing failure then has an unknown outcome."""
+        """Add to the message that the request may have been partly applied, as ``effect`` describes.
+
+        A transient failure becomes ``outcome_unknown``.
+        """
         self.detail += f"; {effect}: repeat the request"
-        if CODES[self.code].retryable and self.code != STORE_FULL:  # a limit has to be raised first
+        # Keep the code ``store_full``, because a retry cannot succeed until a limit is raised.
+        if CODES[self.code].retryable and self.code != STORE_FULL:
             self.code, self.retry_after_ms, self.args = "outcome_unknown", None, (self.detail,)
 
     @property
@@ -108,7 +112,7 @@ def _failed_part(part: Failed) -> FailedPartDocument:
         part=part.part,  # type: ignore[arg-type] # the core's constants are these literals
         index=part.position,
         id=part.id,
-        reason=part.reason,  # type: ignore[arg-type] # the same
+        reason=part.reason,  # type: ignore[arg-type] # the core's constants are these literals
         version=UNSET if part.version < 0 else part.version,
         claimant=part.claimant if is_claimed else UNSET,
         until=part.until if is_claimed else UNSET,

@@ -5,7 +5,8 @@ to the backend, and keep a full node from growing. ``submit`` takes many operati
 coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
 Permissions are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as
-the argument ``tenant`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_slot``, which lack that argument.
+the argument ``tenant`` (see ``quotas.tenants``). It has its own ``wait_claim`` and ``wait_for_slot``, which lack that
+argument.
 """
 
 import asyncio
@@ -79,14 +80,15 @@ STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
 TEST_WRITE_TIMEOUT_S: Final = 1.5
-MAX_WARNING_CHARS: Final = 1_000  # warnings are sent to all other nodes every second
+# Warnings are truncated to this length, because they are sent to all other nodes every second.
+MAX_WARNING_CHARS: Final = 1_000
 TEST_WRITE_CACHE_S: Final = 1.0  # how long a successful test write is cached
 _log: Final = logging.getLogger(__name__)
 _Answer = TypeVar("_Answer")
 
 
 class ServiceState:
-    """All that a service stores. With shards, a node's ``Service`` and its ``ShardedService`` share one.
+    """The state of a service. With shards, a node's ``Service`` and its ``ShardedService`` share one instance.
 
     ``submit`` is that of the ``Service``, because the claims that wait here are for this node's own shard.
     """
@@ -115,8 +117,10 @@ class ServiceState:
             self.waiters.workers.warnings,
             partial(warnings_of, self.collector.failure),
         ]
-        self.crowding_sources: Final[list[Callable[[], bool]]] = []  # one for each server
-        self.temporary_folder: Path | None = None  # for large files; None means the system's
+        # For each server, a function that returns whether more than half of its connection limit is in use.
+        self.crowding_sources: Final[list[Callable[[], bool]]] = []
+        # The directory for large temporary files; None means the system's default.
+        self.temporary_folder: Path | None = None
         self.is_stopping = False
         self.serving_since_ms = 0  # the log time of the start, or of the end of the last outage
         self.next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
@@ -157,7 +161,7 @@ class Service:
         self.warning_sources.append(partial(warnings_of, self.scheduler.failure))
 
     def _use(self, state: ServiceState) -> None:
-        """Work on this state. Its parts that are never replaced get shorter names."""
+        """Adopt ``state``, and create shortcuts to those of its attributes that are never replaced."""
         self.shared = state
         self._backend, self._waiters, self._feed = state.backend, state.waiters, state.feed
         self.find_task, self.prefixes = state.backend.find_task, state.backend.prefixes
@@ -205,7 +209,8 @@ class Service:
         """End all long polls if this node cannot serve, because it would not see what they wait for."""
         if outage:
             _log.warning("this node cannot serve: %s", outage)
-            # The leader may have handed a task to a claim. A retry with the same idempotency key gets that task.
+            # The outcome is unknown, because the leader may already have given a task to a waiting claim. A retry with
+            # the same idempotency key gets that task.
             self._waiters.end_all(NotDone("outcome_unknown", outage))
         elif self._feed.outage:
             _log.info("this node can serve again")
@@ -245,7 +250,7 @@ class Service:
         ``Forget`` also ends the waiting claims that have its idempotency keys. Later calls can overtake a large
         operation (``backends.uploads``).
         """
-        if self.quotas.waiters.used:  # some claim waits
+        if self.quotas.waiters.used:  # skip this search if no claim is waiting
             for operation in operations:
                 if isinstance(operation, Forget):
                     self._waiters.end_waits_of(operation)
@@ -362,7 +367,7 @@ class Service:
             raise Refusal(error.code, error.detail) from error
 
     async def _public_namespaces(self, query: Namespaces) -> ReadResult:
-        """List namespaces without that of the history's deletions, which no client can read."""
+        """List namespaces, except the internal namespace that records deletions from the job history."""
         answer = await self._backend.read(query._replace(limit=query.limit + 1), stale=True)
         public = [row for row in answer.value if row.name != deletions.NAMESPACE]
         return ReadResult(answer.index, public[: query.limit])
@@ -457,7 +462,8 @@ class Service:
         warnings = [damage_warning(status.damaged_tasks)] if status.damaged_tasks else []
         warnings += status.failures
         warnings += [warning for source in self.warning_sources for warning in source()]
-        # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
+        # Replace NUL and invalid Unicode, which PostgreSQL or MessagePack would refuse. A warning can contain them if
+        # it quotes a path or another server.
         return tuple(
             warning[:MAX_WARNING_CHARS].encode(errors="replace").decode().replace("\0", "?")
             for warning in warnings
@@ -470,7 +476,7 @@ class Service:
         for member in status.members:
             is_local = member.id == status.node
             for worker in self._waiters.workers.statuses() if is_local else member.workers:
-                # After a failover, two nodes list the same process.
+                # After a failover, two nodes list the same worker process. Keep only the most recent entry.
                 is_running = not worker.ended_at and is_process(worker.name)
                 key = (worker.name, worker.queues) if is_running else worker
                 if key not in latest or latest[key][1].last_seen_at < worker.last_seen_at:
@@ -533,7 +539,10 @@ class Service:
         )
 
     async def export_prefix(self, prefix: str) -> AsyncIterator[Sequence[Record]]:
-        """Yield the records of a fenced prefix. Raises ``Refusal`` as :meth:`Backend.export` describes."""
+        """Yield the records of a prefix that is fenced for its move to another shard.
+
+        Raises ``Refusal`` as :meth:`Backend.export` describes.
+        """
         batches = self._backend.export(prefix=prefix)
         try:
             async for batch in batches:
@@ -600,7 +609,8 @@ class Service:
         )
         async with AsyncExitStack() as stack:
             if replaces:
-                # A full store may be replaced, but the copy must not take the disk space that the log needs.
+                # While copying the file, check only the disk. An import may replace a full store, but the copy must not
+                # take the disk space that the log needs.
                 verify = partial(read, check_capacity=self._check_disk)
                 copy = verified_copy(chunks, verify, self.shared.temporary_folder)
                 chunks = await stack.enter_async_context(copy)
@@ -661,12 +671,13 @@ class Service:
         return self._refusal_if_full(self._backend.load()) is not None
 
     def _lacks(self, load: Load) -> str:
-        """Return the resource that the replicas lack for new tasks, as in ``Capacity.lacks``."""
-        # Each replica holds the same tasks in memory, and cannot refuse a committed one.
+        """Return the exhausted resource for which new tasks are refused (see ``Capacity.lacks``), or ""."""
+        # Use the lowest memory limit of all replicas, because each holds all tasks, and cannot refuse a committed task.
         max_bytes = min(self.limits.max_stored_bytes, load.max_memory.size_bytes)
         if load.memory_bytes >= max_bytes:
             return "memory"
-        # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
+        # Apply this node's own limit on idempotency keys. The state machine's limit is the same on all nodes, and too
+        # high for a node with little memory.
         if load.key_bytes >= self.storage.max_key_bytes:
             return "keys"
         if load.logical_bytes >= self.limits.database_limit_bytes:
@@ -705,14 +716,19 @@ class Service:
     def _admit(
         self, operation: Operation, load: Load, full: Refused | None, limits: Sequence[StoreLimit]
     ) -> Operation | Refused:
-        """Give an operation its ceilings. What is certain to be refused stays out of the log, which takes space too."""
+        """Add the storage limits to an operation's header, or refuse the operation.
+
+        An operation that is certain to be refused is refused here, because its log entry would take space too.
+        """
         if load.log_format < NEWEST and (too_new := feature_refusal(operation, load.log_format)):
             return too_new
-        # The state machine never sees such an insert, so the retry of a successful one gets no replay either.
+        # A full node refuses new work before the state machine sees it. So even the retry of a successful insert gets
+        # this refusal instead of a replay.
         if full is not None and starts_work(operation):
             return full
         operation = self.storage.with_ceilings(operation, limits)
-        # The other half of the disk's reserve is for draining.
+        # Once half of the disk's reserve is used, check the limits before writing to the log. The other half is needed
+        # to finish the existing tasks.
         if load.disk_room.size_bytes < -self.limits.min_disk_free_bytes // 2 and can_grow(
             operation
         ):

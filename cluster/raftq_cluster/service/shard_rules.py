@@ -25,7 +25,7 @@ from raftq_cluster.service.history import add_periods
 Merge: TypeAlias = Callable[[Any, Sequence[Any]], Any]
 """Takes the request and the replies of several shards, and returns one reply."""
 
-# The fields that are added up: of the total of all queues, and of a reply to "series".
+# How fields are merged: those in ``_EARLIEST`` take the minimum, and those in ``_TOTALS`` and ``_SERIES`` are added up.
 _EARLIEST: Final = ("oldest_ready_at", "claimable_since")
 _TOTALS: Final = [it for it in QueuesTotal.__struct_fields__ if it not in (*_EARLIEST, "index")]
 _SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
@@ -47,7 +47,7 @@ class Forward:
     """
 
     local_with: tuple[str, ...] = ()
-    """The fields of the request with any of which the verb is ``LOCAL`` instead."""
+    """If the request sets any of these fields, the verb runs as ``LOCAL`` instead."""
     by_queue: str = ""
     """The field of the request that names a queue or a namespace."""
     by_path: str = ""
@@ -57,17 +57,23 @@ class Forward:
     by_id: str = ""
     """The field of the request that names a task."""
     merge: Merge | None = None
-    """None for a verb about one item: the shard that has the item responds alone."""
+    """Merges the replies of several shards. None for a verb about one item, which only its own shard answers."""
     lists_data: bool = False
-    """Whether a merged reply must be complete, which it may not be if a prefix has moved meanwhile."""
+    """Whether the verb lists stored data, so that a prefix that moves meanwhile could make the reply incomplete."""
     reads_history: bool = False
-    """Whether ``by_queue`` does not apply to a prefix that has moved, because records stay where they were written."""
+    """Whether the verb reads the job history.
+
+    If so, ``by_queue`` is ignored for a prefix that has moved, because records stay in the shard that wrote them.
+    """
     may_be_partial: bool = False
-    """Whether the reply omits unreachable shards. A program would mistake most partial results for complete ones."""
+    """Whether the reply may omit unreachable shards.
+
+    This is off for most verbs, because a program would mistake a partial result for a complete one.
+    """
     writes: bool = False
     """Whether the verb changes something, so that the failure of one shard makes the outcome unknown."""
     follows_log: bool = False
-    """Whether the request has a position in a log, so that only the first shard that it leads to is asked."""
+    """Whether the request has a cursor in one shard's log. If so, only the first matching shard is asked."""
 
 
 def _joined(field: str, sort_key: Callable[[Any], Any]) -> Merge:
@@ -100,7 +106,8 @@ def tasks(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
     is_paged = bool(request.cursor)  # a client asks for the first page with the cursor "0"
     # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
     limit = None if is_paged else request.limit
-    # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.
+    # At most one reply has a cursor: a request by ids has no pages, and the tasks that wait for one task are all in
+    # that task's shard.
     cursor = next((reply.next for reply in replies if reply.next), UNSET)
     return replace(replies[0], tasks=found[:limit], next=cursor)
 
@@ -149,7 +156,10 @@ def history_stats(_request: Any, replies: Sequence[StatsReply]) -> StatsReply:
 
 
 def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> SearchReply:
-    """Merge pages of the history. The result ends where the first shard stopped, because it may have more there."""
+    """Merge pages of the history, newest first.
+
+    The result ends at the newest ``next`` cursor of any shard, because that shard may have unread records beyond it.
+    """
 
     def order(cursor: str) -> list[int]:
         return [int(part) for part in cursor.split("-", 1) if part]
@@ -159,7 +169,8 @@ def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> Se
     records.sort(key=lambda record: order(record.cursor), reverse=True)
     if len(records) > request.limit:
         cursor = records[request.limit - 1].cursor
-    # Two shards can have a record at the same cursor. The next page begins after both.
+    # Keep all records at the cursor, even beyond the limit. Two shards can each have one, and the next page begins
+    # after both.
     records = [it for it in records if order(it.cursor) >= order(cursor)]
     gaps = [gap for reply in replies for gap in reply.gaps]
     attempts = sorted(chain(*[reply.attempts for reply in replies]), key=lambda it: it.ended)

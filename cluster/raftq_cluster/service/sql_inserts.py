@@ -35,7 +35,7 @@ class SqlInsertValidator:
         self.max_value_bytes = limits.max_value_bytes
         self.max_stored_bytes = limits.max_stored_bytes
         self.new_id = id_source()
-        # The quotas of the service, which is created after the backend.
+        # The service's storage quotas. They are set later, because the service is created after the backend.
         self.storage: StorageQuotas | None = None
 
     def fit_quotas(self, inserts: Sequence[op.Insert]) -> list[bool]:

@@ -1,7 +1,7 @@
 """The verb ``stream``: a task's output as events with cursors, and the end of its run.
 
-It is built on the verb ``logs``, which finds the shard, checks the permission and waits. A cursor is the position after a
-record, so it is the same on all nodes.
+It is built on the verb ``logs``, which finds the shard, checks the permission and waits. A cursor is the position after
+a record, so it is the same on all nodes.
 """
 
 from collections.abc import Awaitable, Callable
@@ -29,7 +29,8 @@ async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tupl
     except Refusal as refusal:
         if refusal.code != "task_not_found" or document.after:
             raise
-        # A job that its worker has deleted has finished without output, or else it would have been kept.
+        # If the task's worker has deleted it on success, report an empty, finished stream. A job with output would have
+        # been kept.
         index, recent = await call(service, "task_events", TaskEventsRequest(id=document.id))
         if not recent.events or recent.events[-1].kind != "done" or recent.events[-1].to:
             raise

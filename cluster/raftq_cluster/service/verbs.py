@@ -84,7 +84,7 @@ from raftq_cluster.service.workflows import signals
 
 Result: TypeAlias = tuple[int, wire.Reply]
 
-# Decoding the records of a log blocks the event loop. So a page is short, and a longer one waits for a time slot.
+# The size of a page of a task's logs. It is small because decoding the records blocks the event loop.
 MAX_LOG_PAGE_BYTES: Final = 256 * 1024
 
 
@@ -112,7 +112,10 @@ class OperationVerb(_Verb):
     render: Callable[[int, Outcome], wire.Reply]
     """Turns the log index and the outcome into a reply. Raises ``Refusal`` if the outcome is not a success."""
     run_and_wait: Callable[[ServiceApi, Any], Awaitable[Result]] | None = None
-    """Runs a request with a ``wait_ms`` on the node that has received it, if the wait follows the operation."""
+    """Runs a request that applies its operation and then waits up to ``wait_ms``, such as a signal.
+
+    It runs on the node that has received the request.
+    """
 
     def is_operation(self, document: Any) -> bool:
         """Return whether the request is just an operation. Pass any other, such as a dry run, to :func:`call`."""
@@ -257,14 +260,16 @@ async def _read_listing(
     is_stale, wanted = document.consistency == "stale", listing.filter_of(document, document.text)
     if any(wanted) and (document.id or document.key):
         raise Refusal("invalid", "a filter cannot be combined with id or key", field="id")
-    if wanted.text:  # the page ends before its values get large
+    if wanted.text:
+        # A text search needs the whole values. That is safe, because the backend limits the size of a page.
         query = queries.Tasks(query.queue, query.claimant, (), query.limit, False, query.state)
     # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.
     if (document.cursor or document.after or any(wanted)) and not document.id:
         page = TaskPage(query, document.cursor or FIRST_PAGE, document.after or "", wanted)
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
-        if wanted.text:  # the backend has not searched the large values
+        if wanted.text:
+            # Filter again, because the backend returns tasks with large values without searching them.
             size_bytes = sum([len(row.value) for row in rows])
             rows = await compute(service, size_bytes, partial(list, filter(wanted.has_text, rows)))
         return answer.index, rows, cursor
@@ -284,7 +289,10 @@ def _shows_value(row: TaskRow, max_bytes: int | None) -> bool:
 def _listed_task(
     events: EventView, row: TaskRow, now_ms: int, *, max_bytes: int | None
 ) -> wire.Task:
-    """Return a task with its value, or with a preview if that is above ``max_bytes``. None omits both."""
+    """Return a task with its value, or with a preview if the value exceeds ``max_bytes``.
+
+    If ``max_bytes`` is None, the task has neither.
+    """
     claimed_at = events.claimed_at(row.id) if row.claimant else 0
     with_value = _shows_value(row, max_bytes)
     task = responses.task_document(row, with_value=with_value, claimed_at=claimed_at, now_ms=now_ms)
@@ -361,7 +369,8 @@ async def _long_poll(
             if is_wanted(answer.value) or left_s <= 0 or is_over:
                 return answer
             await wait_any({change}, left_s)
-            is_over = not change.done()  # a timer can fire just before a test's clock gets there
+            # Remember the timeout, because with a test's clock the timer can fire just before the deadline.
+            is_over = not change.done()
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
             # state is newer than the last result. Otherwise this node may have missed events, so ask the leader.
             is_stale = wants_stale or (change.done() and change.result())
@@ -370,14 +379,14 @@ async def _long_poll(
 
 
 def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
-    """Return whether a task is gone or has a new version. One in the queue ``while_in`` does not count."""
+    """Return whether a task is gone, or has a newer version and is not in the queue ``while_in``."""
     return not rows or (
         rows[0].version > document.newer_than and rows[0].queue != document.while_in
     )
 
 
 def _has_news(query: queries.Logs, logs: LogsRead | None) -> bool:
-    """Return whether a task has ended, or one of the logs that the query reads does not end at its position."""
+    """Return whether a task is gone or has ended, or the end of a requested log differs from the requested position."""
     if logs is None:
         return True
     pages = ((query.journal, logs.journal), (query.inbox, logs.inbox), (query.stream, logs.stream))

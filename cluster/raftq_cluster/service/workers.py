@@ -22,16 +22,19 @@ from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.service.lru import Lru
 
-MAX_WORKERS: Final = 5_000  # more than the default ``max_connections``
+# The most workers that a node tracks. This exceeds the default ``max_connections``.
+MAX_WORKERS: Final = 5_000
 MAX_ENDED: Final = 1_000  # ended workers in the list, of all nodes together
-_NAMES_PER_WORKER: Final = 200  # a worker whose claims name more queues counts as several
+# A worker whose claims name more queues than this counts as several workers towards ``MAX_WORKERS``.
+_NAMES_PER_WORKER: Final = 200
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day
 EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of workers
 MAX_CLAIMS: Final = 8  # claims remembered for each worker; a Celery worker has several at once
-# Queue names in the list of workers, which is sent to the other nodes every second. Equal sets of queues count once.
+# The most queue names in the list of workers, which is sent to the other nodes every second. Equal sets of queues count
+# once.
 MAX_NAMES: Final = 5_000
-# How long the warning lasts; a missing worker claims again within this time.
+# How long the node warns that its list of workers is incomplete. An omitted worker claims again within this time.
 WARNING_MS: Final = 60_000
 
 
@@ -65,7 +68,7 @@ class Workers:
     ) -> None:
         self._now_ms = now_ms
         self._remote_workers = remote_workers
-        # By tenant and name.
+        # The workers, by tenant and name.
         self._known = Lru[tuple[str, str], _Worker](MAX_WORKERS * _NAMES_PER_WORKER)
         self._since_elsewhere: dict[str, int] = {}  # cached start times that other nodes report
         self._refreshed_ms = 0  # when that cache was refreshed
@@ -93,7 +96,9 @@ class Workers:
     def _first_seen_ms(self, name: str, previous: _Worker | None) -> int:
         """Return when a worker was first seen. A process keeps that time when it reconnects, also to another node."""
         now_ms = self._now_ms()
-        if not is_process(name):  # an earlier worker with this name may have been another one
+        if not is_process(name):
+            # The name does not identify a process, so an earlier worker with this name may have been a different
+            # process.
             return now_ms
         # Use a cache, because thousands of workers can connect at once.
         if now_ms - self._refreshed_ms >= EXCHANGE_INTERVAL_MS:
@@ -116,7 +121,7 @@ class Workers:
         """Return this node's workers, most recently active first, followed by the ended workers of other nodes."""
         cutoff_ms = self._now_ms() - ENDED_MS
         ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
-        # Other nodes relay each other's ended workers, and those of this node.
+        # Remove duplicates, because each node also relays the ended workers of all other nodes.
         listed = dict.fromkeys([*self._local_statuses(), *ended])
         by_end = sorted((it for it in listed if it.ended_at), key=lambda it: it.ended_at)
         for status in by_end[:-MAX_ENDED]:
@@ -140,7 +145,7 @@ class Workers:
             cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
             recent = [wait for wait in worker.waits if (wait.closed_ms or now_ms) >= cutoff_ms]
             if recent:
-                # A claim that still waits is asking now.
+                # A worker with an open wait counts as seen now.
                 asked_ms = max(wait.closed_ms or now_ms for wait in recent)
                 queues = tuple(dict.fromkeys(chain.from_iterable(wait.queues for wait in recent)))
                 yield WorkerStatus(
@@ -153,7 +158,10 @@ class Workers:
 
 
 def without_outdated(workers: list[tuple[str, WorkerStatus]]) -> list[tuple[str, WorkerStatus]]:
-    """Return workers with their nodes so that a process has either ended or not, whichever a node has seen last."""
+    """Resolve conflicts among ``(node, worker)`` pairs that list the same process as both running and ended.
+
+    The most recent observation wins.
+    """
     ended: dict[str, WorkerStatus] = {}
     for _, worker in sorted(workers, key=lambda it: it[1].ended_at):
         if worker.ended_at and is_process(worker.name):

@@ -7,8 +7,8 @@ without tokens checks three headers that a script cannot set. :func:`check_host_
 
 - ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
 - ``Host`` must be a loopback name. A site can point its own name at this machine (DNS rebinding), and its page would
-  then have the right ``Origin``. And without TLS, browsers send ``Sec-Fetch-Site`` to no other host, although some, such
-  as ``0.0.0.0``, reach this machine too. This check refuses all clients, not only browsers.
+  then have the right ``Origin``. And without TLS, browsers send ``Sec-Fetch-Site`` to no other host, although some,
+  such as ``0.0.0.0``, reach this machine too. This check refuses all clients, not only browsers.
 - ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
   The other site could not read the response, but would learn that there is one. So the router calls
   :func:`check_fetch_site` even for ``/livez``. It exempts only the dashboard, to which other sites may link.
@@ -32,7 +32,8 @@ from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"
 SCHEME: Final = "Bearer"
-# The hosts that browsers take for this machine. It may be empty, because only browsers need to be refused.
+# The hosts that browsers treat as this machine. An empty ``Host`` matches too, because browsers always send the header,
+# and only browsers need to be refused.
 _LOOPBACK_HOST: Final = re.compile(
     r"(?:|(?:[\w-]+\.)*localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE
 )
@@ -66,7 +67,7 @@ class Client:
 
     @property
     def response_memory(self) -> Reservation:
-        """The account for the bytes of a long response. The connection releases it when the request ends."""
+        """The memory reservation for a long response. The connection releases it when the request ends."""
         return connection_of(self._request).response_memory
 
     def check_length(self) -> None:
@@ -96,7 +97,7 @@ class Client:
         return self._admission.new_body(self.service, memory, may_be_large=may_be_large)
 
     async def _receive(self, buffer: RequestBody) -> bytes:
-        """Read a body that is still arriving. One with a ``Content-Length`` is charged in advance."""
+        """Read a body that is still arriving. If it has a ``Content-Length``, reserve its memory in advance."""
         buffer.reserve(self._request.content_length or 0)
         loop, new_bytes = asyncio.get_running_loop(), 0
         try:
@@ -141,7 +142,10 @@ def check_fetch_site(request: web.BaseRequest) -> None:
 
 
 def check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
-    """Raise ``forbidden`` if one of the two headers is wrong. ``any_host`` is true with the flag ``--insecure``."""
+    """Raise ``forbidden`` if ``Host`` is not a loopback name, or if ``Origin`` does not match ``Host``.
+
+    ``any_host`` skips the first check. It is true with the flag ``--insecure``.
+    """
     headers = request.headers
     host = headers.get("Host", "")
     if not any_host and not _LOOPBACK_HOST.fullmatch(host):

@@ -54,7 +54,7 @@ _NO_ROUTE_LABEL: Final = "unmatched"
 
 
 class _Endpoint(NamedTuple):
-    """A route, and what else the server knows about it."""
+    """A route, with its metrics label and its exemptions from the usual checks."""
 
     route: Route
     label: str  # the route's label in the metrics
@@ -88,7 +88,8 @@ class Application:
     def _bind_own_routes(self) -> None:
         """Bind the route table. Each of its paths also gets a handler for all other methods."""
         context = self._context
-        methods: dict[str, list[str]] = {}  # by path, for the header ``Allow``
+        # The allowed methods of each path, for the header ``Allow``.
+        methods: dict[str, list[str]] = {}
         for entry in ROUTES:
             path = entry.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
             route = Route(entry.method, path, _handler(context, entry))
@@ -148,7 +149,8 @@ class Application:
             if isinstance(error, web.RequestPayloadError):
                 response.force_close()  # the start of the next request is unknown
         connection.request_ended()
-        # Behind a load balancer, only a new connection reaches another node.
+        # Close the connection if this node is stopping or cannot serve. Behind a load balancer, the client can reach
+        # another node only with a new connection.
         is_failed = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
         if context.limits.is_draining or (is_failed and context.service.status().outage):
             response.force_close()
@@ -189,7 +191,11 @@ def _problem(context: Context, _request: web.BaseRequest, refusal: Refusal) -> w
 def _stream_refusal(
     context: Context, request: web.BaseRequest, refusal: Refusal
 ) -> web.StreamResponse:
-    """Close the connection of an event stream after a temporary refusal, because only then does a browser reconnect."""
+    """Respond to a refused request for an event stream.
+
+    If the refusal is retryable, abort the connection instead, because a browser does not reconnect after an error
+    status.
+    """
     if wants_stream(request) and CODES[refusal.code].retryable:
         raise abort_response(request)
     return _problem(context, request, refusal)

@@ -1,8 +1,8 @@
 """Export and import over HTTP: the full state is streamed, with one chunk at a time in memory.
 
 A client may be slow, but it is disconnected if it makes no progress within a timeout. An error in the middle of an
-export can no longer change the status of the response. So the node aborts the response, or ends the file with the error if
-the client has asked for that. Either way the file has no footer, and cannot be imported.
+export can no longer change the status of the response. So the node aborts the response, or ends the file with the error
+if the client has asked for that. Either way the file has no footer, and cannot be imported.
 """
 
 import asyncio
@@ -31,7 +31,8 @@ async def backup(
     """Stream the whole state as a file."""
     chunks = service.export(stale="stale" in flags)
     try:
-        first = await anext(chunks)  # raises any refusal while the status can still be set
+        # Read the first chunk before sending the headers, so that a refusal can still set the HTTP status.
+        first = await anext(chunks)
         response = context.responses.streaming(MEDIA_TYPE)
         await response.prepare(request)
         if request.method == "HEAD":
@@ -56,7 +57,8 @@ async def backup(
 def _reset_on_close(request: web.BaseRequest, *, is_on: bool) -> None:
     """Make the kernel reset an HTTP/1.0 connection when its socket is closed, also if the node is killed.
 
-    That version, which some proxies use, has no chunks. Its clients take an orderly close for the end of the body.
+    HTTP/1.0, which some proxies use, has no chunked encoding. After an orderly close, the client would mistake a
+    truncated backup for a complete one.
     """
     if request.version < HttpVersion11 and request.transport is not None:
         linger = struct.pack("ii", is_on, 0)

@@ -13,7 +13,8 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.service.api import ServiceApi
 
-# These limits keep a batch small, because the backend would split a large one again. The caller checks the first.
+# These limits keep a batch small, because the backend would split a large batch again. The caller of
+# ``OperationBatcher.add`` must check the size of the body.
 MAX_BATCHED_BODY_BYTES: Final = 8 * 1024
 MAX_BATCH_OPERATIONS: Final = 64
 
@@ -21,10 +22,10 @@ Result: TypeAlias = tuple[int, Outcome]
 
 
 class OperationBatcher:
-    """The operations of this event loop iteration. They are submitted in the next one."""
+    """Collects the operations of one event loop iteration, and submits them together in the next iteration."""
 
     def __init__(self) -> None:
-        # By service, because each token has its own, which checks the token's permissions.
+        # The pending operations, grouped by service. Each token has its own service, which checks its permissions.
         self._waiting: dict[ServiceApi, list[tuple[Operation, asyncio.Future[Result]]]] = {}
 
     def add(self, service: ServiceApi, operation: Operation) -> asyncio.Future[Result]:

@@ -32,7 +32,8 @@ MAX_MESSAGE_CHARS: Final = 200
 _LOG = logging.getLogger(__name__)
 _AIOHTTP_LOG = logging.getLogger("raftq.http.aiohttp")
 _NEVER: Final = float("inf")
-# aiohttp's own idle timeout is so long that ``sweep`` acts first. Only ``sweep`` detects clients that stop reading.
+# aiohttp's own idle timeout. It is very long so that ``sweep`` always closes an idle connection first, because only
+# ``sweep`` also detects clients that have stopped reading.
 _AIOHTTP_IDLE_S: Final = 3_600.0
 
 _HTTP2: Final = b"PRI * HTTP/2"  # the first bytes of every HTTP/2 connection
@@ -48,7 +49,8 @@ class Connection(web.RequestHandler):
     """One connection: aiohttp's protocol class with deadlines and limits.
 
     ``limits`` calls ``sweep`` periodically, and ``end`` or ``abort`` when the node stops. ``Application`` calls
-    ``request_started`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
+    ``request_started`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks
+    HTTP/2.
     """
 
     # Set by ``ConnectionLimits``. The tenant is the name of the client's token; None until the client has sent one.
@@ -106,7 +108,7 @@ class Connection(web.RequestHandler):
         self.response_memory = Reservation(quotas.unread, NO_TOKEN)
         self.body_memory = Reservation(quotas.received, NO_TOKEN)
         self._body: StreamReader | None = None
-        # The size of the write buffer when ``sweep`` last extended the deadline; 0 if not since the last response.
+        # The size of the write buffer when ``sweep`` last extended the deadline. Each response resets it to 0.
         self._unsent_bytes = 0
         self._has_responded = False
         self.state = IDLE
@@ -119,7 +121,8 @@ class Connection(web.RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Admit the connection, or send an error and give the client a short time to read it."""
-        transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
+        # The cast is needed because uvloop's transport is not a subclass of ``asyncio.Transport``.
+        transport = cast("asyncio.Transport", transport)
         refused = self._limits.admit(self, transport)
         if refused is None:
             self.deadline = self._now_s() + self._limits.timeouts.idle_s
@@ -141,9 +144,10 @@ class Connection(web.RequestHandler):
             transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Release everything that the connection counts against limits. aiohttp cancels a request that is in progress."""
+        """Release the connection's slot and memory reservations. aiohttp cancels a request that is in progress."""
         self.deadline = _NEVER
-        self._body = None  # which refers to this connection; see ``process_memory``
+        # Break the reference cycle between the body and this connection; see ``process_memory``.
+        self._body = None
         self.body_memory.release()
         self.response_memory.release()
         self._buffer_memory.release()
@@ -182,7 +186,10 @@ class Connection(web.RequestHandler):
         successor.data_received(data)
 
     def pause_writing(self) -> None:
-        """Count the bytes that the client has not read against the shared limit. An anonymous client cannot exceed it."""
+        """Count the bytes that the client has not read against the node's memory quota.
+
+        If anonymous clients have used up their quota, abort an anonymous connection.
+        """
         super().pause_writing()
         if self.transport is not None:
             self._buffer_memory.set(self.transport.get_write_buffer_size())
@@ -231,7 +238,7 @@ class Connection(web.RequestHandler):
             self.deadline = min(self.deadline, self._now_s() + self._limits.timeouts.linger_s)
 
     def turn_away(self) -> None:
-        """Close the connection if it waits in its client's pool."""
+        """Close the connection if it is an idle keep-alive connection, so that the client can try another node."""
         if self.state == IDLE and self._has_responded:
             self.force_close()
 
@@ -245,7 +252,8 @@ class Connection(web.RequestHandler):
         if transport is None or self.deadline >= now_s:
             return
         unsent_bytes = transport.get_write_buffer_size()
-        # A client with an unread response gets more time once, and again whenever it has read some of it since.
+        # Extend the deadline of a client with an unread response: unconditionally the first time, and after that only
+        # if the client has read more of the response.
         if unsent_bytes and (not self._unsent_bytes or unsent_bytes < self._unsent_bytes):
             self._unsent_bytes = unsent_bytes
             self.deadline = now_s + self._limits.timeouts.idle_s

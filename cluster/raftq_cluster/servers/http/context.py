@@ -51,7 +51,7 @@ class Route(NamedTuple):
     is_public: bool = False
     """Whether the route needs no token. Its client's service then refuses everything."""
     parameter: str = ""
-    """If set, the route takes the requests with this query parameter from the dashboard, whose path it shares."""
+    """A query parameter that selects this route, if the route has the same path as a route of the dashboard."""
 
 
 class Dialect(NamedTuple):

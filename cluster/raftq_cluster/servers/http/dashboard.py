@@ -1,7 +1,7 @@
 """Serve the dashboard at ``/ui/`` and its sign-in endpoints, with headers that protect it from cross-site attacks.
 
-The files are in ``raftq_cluster/dashboard``, except ``lib/queue-settings.js``, which is generated here. After sign-in, it uses
-only the public API, so it can do no more than any other client.
+The files are in ``raftq_cluster/dashboard``, except ``lib/queue-settings.js``, which is generated here. After sign-in,
+it uses only the public API, so it can do no more than any other client.
 """
 
 from functools import cache

@@ -4,8 +4,8 @@ A browser does not reconnect after a response with a status other than 200. So i
 moment, it closes the connection instead. The browser reconnects, to any node, and continues after the last event that
 it got.
 
-In the stream of events, three carry only a cursor: ``begin`` opens the stream, ``position`` is sent after some time without events, and
-``missed`` says that the node no longer has the events that come next.
+Three kinds of event carry only a cursor: ``begin`` opens the stream, ``position`` is sent after some time without
+events, and ``missed`` says that the node no longer has the events that come next.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ async def stream_events(
         while not context.limits.is_draining:
             async with service.while_authorized():
                 text = await stream.next_text(view, document)
-            view = service.events()  # with any permissions that the token has gained
+            view = service.events()  # get a new view, because the token may have gained permissions
             await _write(response, text)
     except Refusal:
         pass  # the client reconnects, and gets the error then
@@ -77,12 +77,15 @@ async def stream_events(
 async def stream_output(
     context: Context, request: web.BaseRequest, service: ServiceApi, document: StreamRequest
 ) -> web.StreamResponse:
-    """Stream the output of a task until its run is over, or for as long as :func:`stream_events` would."""
+    """Stream the output of a task until its run is over.
+
+    The stream also ends early for the same reasons as in :func:`stream_events`.
+    """
     last_id = request.headers.get("Last-Event-ID", "")
     if last_id and _POSITION.fullmatch(last_id) is None:
         raise Refusal("invalid", "this is not an event id", field="Last-Event-ID")
     document = StreamRequest(id=document.id, after=int(last_id or document.after))
-    # The first read precedes the response, so that a refusal has its status.
+    # Read once before sending the headers, so that a refusal can still set the HTTP status.
     text, is_over = await _next_output(service, document)
     response = await _prepared(context, request)
     if request.method == "HEAD":
@@ -128,7 +131,7 @@ class _Stream:
     async def begin(self) -> None:
         """Send the retry interval and a first event id.
 
-        The leading line feed is for client libraries that keep a partial line from their last connection.
+        The leading line feed ends any partial line that a client library has kept from its previous connection.
         """
         await _write(self._response, f"\nretry: {RETRY_MS}\n{self._cursor_event('begin')}")
 

@@ -15,10 +15,11 @@ MAX_HEADERS: Final = 64  # header fields in one request; browsers and proxies se
 class Timeouts:
     """How long the server waits for a client, in seconds. Tests use shorter times."""
 
-    # For the request line and headers, from their first byte. It keeps a slow client from occupying a connection.
+    # The timeout for the request line and headers, counted from their first byte. It keeps a slow client from occupying
+    # a connection.
     head_s: float = 10.0
     body_s: float = 30.0  # for each MiB of a request's body
     idle_s: float = 75.0  # for the next request, or for the client to read more of a response
-    # for a refused client to read the error; its input is discarded meanwhile
+    # How long a refused client has to read the error. Its input is discarded meanwhile.
     linger_s: float = 2.0
     sweep_s: float = 1.0  # interval between deadline checks; a timeout can fire this much late

@@ -27,7 +27,8 @@ async def send_listing(
         ConnectionResetError: the client did not read a chunk within the idle timeout.
     """
     headers = STALE if is_stale else {}
-    # The encoded chunks count against the node's limit until they are written. The connection releases any rest.
+    # The encoded chunks count against the node's memory quota until they are written. If some are never written, the
+    # connection releases their reservation when the request ends.
     memory = connection_of(request).response_memory
     try:
         chunks = await encoded(reply, memory)

@@ -31,7 +31,8 @@ Json: TypeAlias = dict[str, Any]
 
 API_VERSION: Final = "1.0"
 _TOKEN: Final = "token"  # noqa: S105 - the name of a security scheme, not a secret
-_SECURITY: Final[list[Json]] = [{_TOKEN: []}, {}]  # {}: a node without a tokens file needs none
+# The empty requirement makes the token optional, because a node without a tokens file needs no token.
+_SECURITY: Final[list[Json]] = [{_TOKEN: []}, {}]
 _FLAG_SCHEMA: Final[Json] = {"type": "string", "enum": list(BOOLEAN_VALUES)}
 _REF: Final = "#/components/schemas/{name}"
 _BASE64_PATTERN: Final = "^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
@@ -395,9 +396,10 @@ def _add_patterns(field: str, schema: Json, *, validates_names: bool) -> None:
     """Add the patterns for base64 and for names, which msgspec's schema lacks."""
     if schema.get("contentEncoding") == "base64":
         schema["pattern"] = _BASE64_PATTERN
-    # The schema of one name: that of the items if the field is a list.
+    # If the field is a list of names, the pattern belongs in the schema of its items.
     name_schema = schema.get("items", schema)
-    is_validated = "maxLength" in name_schema  # the names in responses have no limits
+    # Only the names in requests have a maximum length. Names in responses get no pattern.
+    is_validated = "maxLength" in name_schema
     if is_validated and (field == "group" or (validates_names and field in _NAME_FIELDS)):
         name_schema.setdefault("pattern", _NAME_PATTERN)
 

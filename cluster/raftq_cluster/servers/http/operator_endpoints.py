@@ -38,7 +38,10 @@ _Handler: TypeAlias = Callable[
 async def livez(
     context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
-    """Serve the liveness probe, always with status 200. It names the cluster, for clients that have yet to send a token."""
+    """Serve the liveness probe, always with status 200.
+
+    A header names the cluster, so that a client can identify the cluster before it sends a token.
+    """
     del request, service, flags
     status = context.service.cluster()
     cluster = f"{status.cluster_id}/{status.shard}" if status.shard else status.cluster_id

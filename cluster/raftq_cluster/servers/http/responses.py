@@ -82,7 +82,8 @@ class Responses:
             "Cache-Control": "no-store",
             "Server": SERVER,
             "Cross-Origin-Resource-Policy": "same-origin",  # other sites cannot embed responses
-            "X-Frame-Options": "DENY",  # or a page could tell a success from an error by loading it
+            # Forbid framing, because another site could load a response in a frame to tell a success from an error.
+            "X-Frame-Options": "DENY",
             "X-Content-Type-Options": "nosniff",
         }
         self._header_lines = _header_lines(self._headers)

@@ -35,7 +35,8 @@ MAX_SERIAL: Final = 2**63 - 1  # the largest task id that TaskQ's clients can pa
 MAX_DELAY_MS: Final = 10 * 365 * 86_400_000
 _MAX_NUMBER_DIGITS: Final = 100  # leaves room for leading zeros
 _CALL: Final = b"call"
-_verb_of: Final = itemgetter(0)  # of a ``Request``
+# Getters for two fields of a ``Request`` tuple.
+_verb_of: Final = itemgetter(0)
 _name_of: Final = itemgetter(2)
 
 _HELP_TEXT: Final = b"""\
@@ -121,7 +122,9 @@ class Batch:
         self.final_response = b""
 
     def add(self, requests: Iterator[Request]) -> None:
-        """Add requests up to the first ``auth``. Later requests stay in the iterator, because they have other permissions.
+        """Add requests up to the first ``auth``.
+
+        Later requests stay in the iterator, because they have other permissions.
 
         An invalid request gets an error reply and does not raise.
         """
@@ -143,7 +146,8 @@ class Batch:
 
         Waits, queries and immediate replies stay in this batch.
         """
-        # A shortcut for speed: if all requests name one queue, they have one shard. A ``call`` names a verb instead.
+        # Fast path: if all requests name the same queue, they go to the same shard. This does not apply to ``call``,
+        # whose name field is a verb and not a queue.
         names = set(map(_name_of, requests))
         is_one_queue = len(names) == 1 and _CALL not in map(_verb_of, requests)
         groups = shards.split(self.operations, self.reply_specs, is_one_queue=is_one_queue)
@@ -206,7 +210,8 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     verb = VERBS.get(_decode_name(name))
     if verb is None:
         raise Refusal("not_found", f"there is no verb {_decode_name(name)[:40]!r}; see: RID help")
-    batch.service.check_token()  # an anonymous client's document is not even decoded
+    # Check the token first, so that no time is spent on decoding an anonymous client's document.
+    batch.service.check_token()
     if len(rest) > LARGE_BYTES:
         run_large = partial(_call_large, batch.service, verb, rest)
         batch.queries.append(Query(rid, run_large, partial(replies.fail, rid), is_large=True))

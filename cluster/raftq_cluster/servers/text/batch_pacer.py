@@ -5,7 +5,8 @@ takes more than ``LONG_BATCH_S`` of CPU time. The connection times only batches 
 long one, because reading the CPU clock is costly. The pacer computes the limits, and the connection enforces
 them. A long batch has two effects:
 
-- The next batch is smaller, and is queued round-robin with the slow requests of all clients (``service.quotas.slow_requests``).
+- The next batch is smaller, and is queued round-robin with the slow requests of all clients
+  (``service.quotas.slow_requests``).
 - The connection is throttled until all its requests are answered. It keeps fewer requests in flight, and counts as a
   slow request of its tenant, the name of its client's token.
 """
@@ -20,7 +21,7 @@ from raftq_cluster.service.quotas.slow_requests import FairScheduler
 
 
 class BatchPacer:
-    """How many requests one connection may start.
+    """Decides how many requests one connection may start.
 
     Args:
         scheduler: the round-robin queue for the slow requests of all clients.

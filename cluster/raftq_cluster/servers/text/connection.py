@@ -86,7 +86,7 @@ class Connection(asyncio.Protocol):
         # The client, and the bytes that count against its quota. ``limits`` sets ``address`` and ``tenant``.
         self.address = ""
         self.tenant: str | None = None  # None while the client has yet to send a token
-        # unanswered requests
+        # The memory of the requests that have not been answered yet.
         self._received = Reservation(quotas.received_unauthenticated, NO_TOKEN)
         self._unread = Reservation(quotas.unread, NO_TOKEN)  # replies that the client has not read
 
@@ -110,7 +110,8 @@ class Connection(asyncio.Protocol):
         # Writing.
         self._outbox: deque[Iterator[list[bytes]]] = deque()  # replies that are not written yet
         self._is_writable = True
-        self._is_corked = False  # while a batch starts, so its immediate replies need one write
+        # True while a batch starts. Replies are held back meanwhile, so that they can be sent with one write.
+        self._is_corked = False
         self._final_response = b""  # the error to write before closing, if any
 
     @property
@@ -122,7 +123,8 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Admit the connection, or send an error and close it."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
+        # The cast is needed because uvloop's transport is not a subclass of ``asyncio.Transport``.
+        self._transport = cast(asyncio.Transport, transport)
         self._state = _State.OPEN
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         refused = self._limits.admit(self, transport)
@@ -175,7 +177,8 @@ class Connection(asyncio.Protocol):
         self._session.end_waits()
         self._session.drop_uploads()
         self._proceed()
-        return self._transport.can_write_eof()  # False closes, because TLS has no half-close
+        # Returning False makes asyncio close the connection. TLS needs that, because it has no half-close.
+        return self._transport.can_write_eof()
 
     def pause_writing(self) -> None:
         """Stop writing replies and starting requests, because the client is not reading."""
@@ -225,7 +228,8 @@ class Connection(asyncio.Protocol):
     # --- requests -----------------------------------------------------------------------------
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
-        # No need to ask ``_may_start``: bytes are read only while it is true, or during a large request.
+        # There is no need to call ``_may_start`` here. The connection reads only while that returns True, or while a
+        # large request is in flight, which the next line checks.
         can_start = self._rate_limit is None and not (self._pending or self._large_bytes)
         if can_start and len(requests) <= self._pacer.max_batch:
             self._start_batch(requests, size_bytes)
@@ -240,7 +244,8 @@ class Connection(asyncio.Protocol):
         the first batch is charged for all of them, and the others for nothing.
         """
         if charged_bytes > sizes.LARGE_BYTES:
-            # It takes several log entries, so later requests would overtake it. They wait for its reply.
+            # Start a large request alone, and keep the later requests pending until it is answered. It needs several
+            # log entries, so they could otherwise overtake it.
             self._pending[:0], requests = requests[1:], requests[:1]
             self._large_bytes, charged_bytes = charged_bytes, 0
         pacer = self._pacer
@@ -262,7 +267,9 @@ class Connection(asyncio.Protocol):
         """Assign the connection to a token's tenant, or to nobody. Return a refusal if it has too many connections."""
         had_tenant = self.tenant is not None
         refused = self._limits.assign_tenant(self, tenant)
-        if had_tenant and self.tenant is None:  # further wrong tokens must not extend the time
+        # Restart the authentication timeout only when a valid token is lost, so that a client cannot extend the timeout
+        # by sending invalid tokens.
+        if had_tenant and self.tenant is None:
             self._deadlines.expect_token(self._loop.time())
         self._transfer_counts_to_tenant()
         return refused
@@ -283,7 +290,8 @@ class Connection(asyncio.Protocol):
             return
         requests = self._pending[:count]
         del self._pending[:count]
-        # Charge all pending bytes to the first batch. That is enough, because nothing is read while requests are pending.
+        # Charge all pending bytes to the first batch. That is enough, because nothing is read while requests are
+        # pending.
         charged_bytes, self._pending_bytes = self._pending_bytes, 0
         self._start_batch(requests, charged_bytes)
         self._proceed()
@@ -312,10 +320,12 @@ class Connection(asyncio.Protocol):
     # --- flow ---------------------------------------------------------------------------------
 
     def _proceed(self) -> None:
-        """Take the next step. Call this after every change; it does nothing if nothing is due.
+        """Start pending requests, pause or resume reading, or close, as the connection's state requires.
 
-        The connection reads if new requests could start. During a large request, it reads up to the next one, to answer
-        pings and to notice that the client has left.
+        Call this after every change of that state. An extra call is harmless.
+
+        The connection reads if new requests could start. While a large request is in flight, it also reads until the
+        next request is pending, so that it can answer pings and notice a disconnect.
         """
         if self._state in (_State.LINGERING, _State.LOST):
             return
@@ -347,7 +357,7 @@ class Connection(asyncio.Protocol):
         return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
 
     def _end_if_stuck(self, refused: Refused) -> None:
-        """End a connection that is over its memory quota, unless it has a request whose reply will free some."""
+        """End a connection that is over its memory quota, unless answering its requests will free some memory."""
         if not (self._pending or self._session.in_flight):
             self._end_with(replies.error(NO_RID, refusal_of(refused)))
 
@@ -361,7 +371,10 @@ class Connection(asyncio.Protocol):
         )
 
     def _schedule_start(self) -> None:
-        """Schedule the next batch of pending requests. After a long batch, queue it with other clients' slow requests."""
+        """Schedule the next batch of pending requests.
+
+        After a long batch, queue it with other clients' slow requests.
+        """
         if self._is_start_scheduled:
             return
         self._is_start_scheduled = True

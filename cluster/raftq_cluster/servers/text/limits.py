@@ -26,10 +26,11 @@ WRITE_HIGH_BYTES: Final = 256 * 2**10
 # How many replies are rendered between two checks of the size of the next write.
 REPLIES_PER_CHUNK: Final = 16
 # A connection's request bytes are rounded down to a multiple of this before they count against the node's limit, so
-# that small requests need no counting. An incomplete request of at least this size has a deadline, ``Timeouts.unsent_s``.
+# that small requests need no counting. An incomplete request of at least this size has a deadline,
+# ``Timeouts.unsent_s``.
 COUNTED_BYTES: Final = 16 * 2**10
-# All connections of one token share a limit on the memory for unread replies (``service.quotas.tenants``). While it is reached,
-# a connection checks this often whether it can write again.
+# All connections of one token share a limit on the memory for unread replies (``service.quotas.tenants``). While it is
+# reached, a connection checks this often whether it can write again.
 UNREAD_POLL_S: Final = 0.05
 
 

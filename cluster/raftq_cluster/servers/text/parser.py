@@ -11,7 +11,8 @@ length 0, whose body is the rest of the line; that spares you the counting if yo
     7 enq /mail 5 hello    ->  (b"enq", b"7", b"/mail", b"hello")    the head is "7 enq /mail 5 "
     8 ack /mail 41         ->  (b"ack", b"8", b"/mail", b"41")
 
-The result does not depend on how the stream was split into chunks. Between two chunks, the parser is in one of four states:
+The result does not depend on how the stream was split into chunks. Between two chunks, the parser is in one of four
+states:
 
 - It is between two requests, and has stored nothing.
 - It *buffers* the start of one request.
@@ -119,15 +120,16 @@ class RequestParser:
         self.held_bytes = 0
         """The number of buffered bytes of an incomplete request."""
         self._max_body_bytes = max_body_bytes
-        # A line can contain a body, whose size the fast path does not check separately.
+        # Limit a line to the size of a body too, because the fast path checks only the length of the whole line.
         self._max_line_bytes = min(MAX_LINE_BYTES, max_body_bytes)
-        # While buffering: the chunks, and the size below which parsing them again is useless (0 if unknown).
+        # The chunks of an incomplete request, and the size that they must reach before they are parsed again (0 if that
+        # size is unknown).
         self._buffered: list[bytes] = []
         self._wanted_bytes = 0
         # While skipping: the head of the request, and how many bytes of its body are still to come.
         self._skipped: _Head | None = None
         self._skip_bytes = 0
-        self._last_verb = b""  # of the last request that ``feed`` has returned
+        self._last_verb = b""  # the verb of the last request that ``feed`` has returned
         self._is_broken = False
 
     def feed(self, data: bytes) -> list[Request]:
@@ -157,12 +159,17 @@ class RequestParser:
         return requests
 
     def _take_buffered(self, requests: list[Request]) -> bytes:
-        """Return the buffered bytes to parse. A long body that LF follows becomes a request here, with only one copy."""
+        """Return the buffered bytes that remain to be parsed.
+
+        If they begin with a complete long request that ends with LF, append it to ``requests`` here, so that its body
+        is copied only once.
+        """
         chunks = self._buffered
         head = self._parse_head(chunks[0]) if self._wanted_bytes > MAX_LINE_BYTES else None
         if head is not None:
             last = chunks[-1]
-            end = len(last) - (self.held_bytes - head.body_end)  # of the body, in the last chunk
+            # The offset in the last chunk at which the body ends.
+            end = len(last) - (self.held_bytes - head.body_end)
             if end >= 0 and last[end : end + 1] == b"\n":
                 body = b"".join([chunks[0][head.body_start :], *chunks[1:-1], last[:end]])
                 requests.append((head.verb, head.rid, head.name, body))
@@ -185,7 +192,8 @@ class RequestParser:
         for line in following:
             words = line.split(b" ", 4)
             rid = words[0]
-            # Such a rid is canonical already: it has no leading zero, and too few digits to exceed the maximum.
+            # The fast path takes only request ids that need no normalization: without a leading zero, and with too few
+            # digits to exceed the maximum.
             if rid.isdigit() and rid[0] != _ZERO and len(rid) < _MAX_RID_DIGITS:
                 count = len(words)
                 if count == 5:  # RID enq|call NAME LEN BODY, with the whole body in this line
@@ -205,7 +213,8 @@ class RequestParser:
                         append((_DEQ, rid, name, b""))
                         continue
             incomplete = self._parse_slowly(line, following, requests)
-            if incomplete:  # its body has used up all lines, and continues in the tail
+            if incomplete:
+                # The request's body has consumed all remaining lines, and continues in the tail.
                 tail = b"%b\n%b" % (incomplete, tail)
         self._handle_incomplete(self._without_nuls(tail, requests), requests)
 
@@ -224,7 +233,8 @@ class RequestParser:
         text = _join_lines(line, following, head.body_end)
         if len(text) < head.body_end:
             return text
-        # Report an oversized body before a missing line end, as happens when the request arrives in chunks.
+        # Report an oversized body before a missing line end, so that the errors have the same order as when the request
+        # arrives in several chunks.
         is_too_large = head.length > self._max_body_bytes
         if is_too_large:
             requests.append(_too_large(head))

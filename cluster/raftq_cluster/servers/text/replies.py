@@ -105,7 +105,9 @@ async def chunked_result(rid: bytes, index: int, reply: Reply, unread: Reservati
     if isinstance(reply, TopLevelReply):
         reply.index = index
     first, *others = await encoded(reply, unread)
-    if len(first) > LARGE_BYTES:  # it is not copied again in this iteration of the event loop
+    if len(first) > LARGE_BYTES:
+        # Send a large first chunk separately, because joining it to the reply's prefix would copy it again and block
+        # the event loop.
         first, others = b"", [first, *others]
     if not others:
         return [ok(rid, first)]
@@ -141,6 +143,6 @@ def error_line(rid: bytes, message: bytes) -> bytes:
 
 def _refused(rid: bytes, outcome: Outcome) -> bytes:
     assert isinstance(outcome, Refused | NotDone), outcome
-    if outcome.code == "task_not_found":  # TaskQ's own words
+    if outcome.code == "task_not_found":  # use the same error text as TaskQ
         return error_line(rid, NO_SUCH_TASK.encode())
     return error(rid, Refusal(outcome.code, outcome.detail))

@@ -48,8 +48,8 @@ class Session:
         authenticator: authenticates the client and gives access to the service.
         send: takes an iterator of lists of replies, and consumes it as fast as the client reads. It can be called
             before ``begin`` returns. It must not raise, because it runs inside a callback of the service.
-        assign_tenant: assigns the connection to the tenant of a token, or to None for a client without a token. Returns a
-            refusal if the token has too many connections.
+        assign_tenant: assigns the connection to the tenant of a token, or to None for a client without a token. Returns
+            a refusal if the token has too many connections.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Session:
         assign_tenant: Callable[[str | None], Refused | None],
     ) -> None:
         self.ack_ending = AckEnding()
-        # For the connection's flow control. It reads the counts, and sets ``is_paused``.
+        # Flow control: the connection reads the two counts, and sets ``is_paused``.
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
@@ -73,14 +73,16 @@ class Session:
         # The callbacks of the connection.
         self._send = send
         self._assign_tenant = assign_tenant
-        # What ``abandon`` must end. Submitted operations are not listed, because they cannot be cancelled.
-        # The memory of query replies that are not written yet.
+        # The following collections hold what ``abandon`` must cancel or release. Submitted operations are not tracked,
+        # because they cannot be cancelled. ``_unread`` has the memory reservations of query replies that are not
+        # written yet.
         self._unread: set[Reservation] = set()
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()
         self._running_queries: set[asyncio.Task[list[bytes]]] = set()
         self._long_polls: dict[asyncio.Task[list[bytes]], Query] = {}  # queries that wait
-        self._large_queries: dict[asyncio.Task[list[bytes]], Query] = {}  # among the running ones
+        # The subset of ``_running_queries`` whose requests are large.
+        self._large_queries: dict[asyncio.Task[list[bytes]], Query] = {}
         self._drops_uploads = False
         self._is_abandoned = False
 
@@ -94,7 +96,7 @@ class Session:
 
         Args:
             requests: in the order of their arrival.
-            size_bytes: their total size. If there are operations, it counts as in flight until the first are answered.
+            size_bytes: their total size. It counts as in flight until the first batch of operations is answered.
 
         Returns:
             The final error reply if no more requests can be read from this client, otherwise ``b""``.
@@ -106,7 +108,7 @@ class Session:
             if refreshed is not None and self._assign_tenant(refreshed.service.tenant) is not None:
                 refreshed = None  # the token was renamed, and its new name has too many connections
             self._switch_token_session(refreshed)
-        # ``Batch._add`` stops after an ``auth`` request. The next batch continues with the same iterator.
+        # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
         pending = iter(requests)
         while True:
             batch = Batch(self._service, self.ack_ending)
@@ -216,7 +218,10 @@ class Session:
         waiting.cancel = self._service.claim(wait.claim, wait.wait_ms, on_done)
 
     def _start_long_poll(self, query: Query) -> None:
-        """Start a query that waits. It does not count against ``MAX_CONCURRENT_QUERIES``, so it blocks no other query."""
+        """Start a query that waits.
+
+        It does not count against ``MAX_CONCURRENT_QUERIES``, so it blocks no other query.
+        """
         unread = self._new_unread()
         task = asyncio.get_running_loop().create_task(_run_query(query, unread))
         self._long_polls[task] = query
@@ -238,7 +243,9 @@ class Session:
         ):
             self._deliver(batch.render(index, outcomes))
             return
-        self.in_flight += len(outcomes)  # or the connection could close before the last reply
+        # Count each reply as in flight until it is delivered, so that the connection does not close before the last
+        # reply.
+        self.in_flight += len(outcomes)
         for reply_spec, outcome in zip(batch.reply_specs, outcomes, strict=True):
             self.in_flight -= 1
             self._deliver_one(reply_spec, index, outcome)
@@ -251,7 +258,10 @@ class Session:
         self._deliver_one(waiting.reply_spec, index, outcomes[0])
 
     def _deliver_one(self, reply_spec: ReplySpec, index: int, outcome: Outcome) -> None:
-        """Send the reply to one operation. A large one is rendered in a thread, and counts as unread from now on."""
+        """Send the reply to one operation.
+
+        A large reply is rendered in a thread, and counts against the quota for unread replies from now on.
+        """
         render, rid, extra = reply_spec
         size_bytes = claimed_bytes((outcome,))
         if size_bytes > LARGE_BYTES and not self._is_abandoned:
@@ -284,7 +294,7 @@ class Session:
         self.start_queries()
 
     def _new_unread(self) -> Reservation:
-        """Return an account for the memory of one query's reply, which counts against the token's quota."""
+        """Return a memory reservation for one query's reply, which counts against the token's quota."""
         unread = Reservation(self._authenticator.service.quotas.unread, self._service.tenant)
         self._unread.add(unread)
         return unread

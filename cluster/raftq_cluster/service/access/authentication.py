@@ -79,7 +79,10 @@ class Authenticator:
 
     @property
     def generation(self) -> int:
-        """A number that grows when the tokens file changes or a signed token expires. Then call :meth:`refresh`."""
+        """A number that grows when the tokens file changes or a signed token expires.
+
+        If a session has an older number, pass the session to :meth:`refresh`.
+        """
         return 0 if self._tokens is None else self._tokens.generation
 
     def admit(self, secret: str) -> TokenSession:
@@ -142,7 +145,7 @@ class Authenticator:
             raise Refusal(UNAUTHENTICATED, str(error)) from None
 
     def _recheck(self) -> None:
-        """After a change of the tokens, end the waits of those that have lost a permission."""
+        """Apply a change of the tokens: clear the session cache, and end the waits that are no longer permitted."""
         assert self._tokens is not None
         self.service.enable_quotas(self._tokens.caps)
         self._sessions.clear()
@@ -164,7 +167,8 @@ class Unauthenticated(AuthorizedService):
 
     def __init__(self, service: Service) -> None:
         super().__init__(service, Principal(NO_TOKEN, ()))
-        # Otherwise the shards would treat it as a token without permissions, and not refuse it as ``unauthenticated``.
+        # Never forward requests to other shards. They would treat this client as a valid token without permissions,
+        # instead of refusing it as ``unauthenticated``.
         self.shards = None
 
     def token_refusal(self) -> Refused:

@@ -58,9 +58,9 @@ from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
-# If more permissions than this are missing, step 3 is skipped and none is granted, because each costs a query to the
-# agent. A listing is then refused. A read by id uses only the token's own permissions, because a refusal would reveal
-# hidden tasks.
+# The most permissions about which the agent is asked one by one (step 3 above), because each costs a query. If more are
+# missing, none is granted. A listing is then refused. A read by id uses only the token's own permissions instead,
+# because a refusal would reveal hidden tasks.
 MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
@@ -120,7 +120,8 @@ class PolicyService(AuthorizedService):
 
     async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
         if set(map(_caller_of, operations)) - {"", _caller_of(operations[-1])}:
-            return await submitted(self.submit, operations)  # asks about each with its own claimant
+            # The operations have different claimants. ``submit`` asks the agent about each operation separately.
+            return await submitted(self.submit, operations)
         service = await self._service_for(*operations)
         return await service.run(operations)
 
@@ -132,7 +133,9 @@ class PolicyService(AuthorizedService):
             try:
                 async with self._waits.until_loss(self._digest, service.principal):
                     index, outcome = await service.wait_claim(claim, part_ms)
-            except Refusal:  # the token has lost a permission; find out whether the claim needs it
+            except Refusal:
+                # The token has lost a permission. Try once more, without a long wait, to see whether the claim is still
+                # allowed.
                 wait_ms = 1
                 continue
             wait_ms -= part_ms
@@ -175,7 +178,7 @@ class PolicyService(AuthorizedService):
     async def _submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         async with self._submit_lock:
             results = await asyncio.gather(*map(self._check, operations))
-            # The responses show what the agent has let the token read in any of these operations.
+            # Filter the data in the responses with all permissions that the agent has granted for this batch.
             granted = {grant for _, grants in results for grant in grants}
             self._service_with(tuple(granted)).submit_checked([it for it, _ in results], sink)
 
@@ -224,7 +227,8 @@ class PolicyService(AuthorizedService):
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted: list[Grant] = []
-        # Step 4 must not grant what the agent has refused before.
+        # Ask separately about the permissions that the request only might need. Leave out the required permissions, so
+        # that this second query cannot grant what the agent has refused in the first.
         further = _missing(possible, [*self._grants, *_grants_of(requirements)])
         for missing in filter(None, (_missing(requirements, self._grants), further)):
             granted += await self._granted_permissions(claimant, missing, is_listing=is_listing)
@@ -234,9 +238,10 @@ class PolicyService(AuthorizedService):
     async def _signal_requirements(
         self, request: Any, queues: Mapping[str, str]
     ) -> set[Requirement]:
-        """Return the permissions that the token lacks for the posts of a request.
+        """Return the permissions that the token lacks to send the signals (``posts``) of a request.
 
-        Any of three allows a post, so ask the agent for each in turn. If it grants none, return the last.
+        A signal is allowed by ``signal`` on its name, by ``change`` on the queue, or by ``signal`` on the queue. Return
+        the first of these that the agent grants, or the last if it grants none.
         """
         names = defaultdict[str, set[str]](set)
         for post in op.more_of(request).posts if isinstance(request, op.Modify) else ():
@@ -279,8 +284,10 @@ class PolicyService(AuthorizedService):
         allowed = [each for each in asked if await self._ask_agent(claimant, [each])]
         combination = [requirement for requirement in missing if requirement in allowed]
         if len(combination) > 1 and not await self._ask_agent(claimant, combination):
-            return ()  # the agent objects to their combination, so granting each would evade it
-        # No grant may cover what the agent has refused: that for the queue "/a" also covers the namespace "/a".
+            # The agent forbids this combination, so granting the permissions separately would evade its policy.
+            return ()
+        # Drop any grant that also covers something that the agent has refused. For example, a grant for the queue "/a"
+        # also covers the namespace "/a".
         refused = asked.difference(allowed)
         return [
             grant
@@ -324,7 +331,7 @@ def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterato
     docs = op.docs_of(request)
     for parts in (docs.inserts, docs.changes, docs.deletes):
         yield from (Requirement(CLAIM, part.namespace, is_namespace=True) for part in parts)
-    # Either of these lets the response show what has changed.
+    # With ``read`` or ``claim``, the response may include the contents of the changed tasks and docs.
     for permission in (READ, CLAIM):
         yield from (Requirement(permission, it.namespace, is_namespace=True) for it in docs.changes)
         for change in request.changes:
@@ -333,7 +340,10 @@ def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterato
 
 
 def _with_moves(request: Any, rows: Mapping[str, TaskRow]) -> Any:
-    """Return a request with the move that each completion may become, beside the completion, which needs ``change``."""
+    """Return a copy of a request for the permission check, with the move that each job completion may turn into.
+
+    The completions stay in the request too, because they need the permission ``change``.
+    """
     if not isinstance(request, op.Modify):
         return request
     ends = [it for it in request.changes if is_completion(it) and it.id in rows]
@@ -350,7 +360,8 @@ def _unwrap(request: Any) -> Any:
 
 def _caller_of(request: Any) -> str:
     """Return the name that the client has given itself in a request, or ""."""
-    if isinstance(request, queries.Tasks):  # its ``claimant`` is a filter
+    if isinstance(request, queries.Tasks):
+        # In this query, ``claimant`` filters the tasks, and does not name the caller.
         return ""
     by = op.header_of(request).by if isinstance(request, op.Modify) else ""
     return by or getattr(request, "claimant", "")
@@ -405,7 +416,8 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
     required = required_permissions(request, lambda id_: queues.get(id_, ""))
     for _id, permission, queue, _is_source in required:
         yield Requirement(permission, queue)
-    # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
+    # Ask for ``change`` whenever an insert could replace a task with the same key. Only the state machine knows whether
+    # it does, and then requires this permission.
     for insert in request.inserts:
         if op.InsertOptions(*insert.options).key_rule in op.REPLACING_RULES:
             yield Requirement(CHANGE, insert.queue)
@@ -415,7 +427,8 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
     match query:
         case queries.Tasks(queue="") | queries.Logs():
             yield from (Requirement(READ, queue) for queue in queues.values())
-        case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
+        case queries.Tasks(key=key) if key:
+            # The latest task with this key may be in the dead-letter queue or the done queue.
             yield from (Requirement(READ, queue) for queue in queues_of(query.queue))
         case queries.Tasks() | queries.Groups() | queries.QueueSettings() | queries.Statuses():
             yield Requirement(READ, query.queue)

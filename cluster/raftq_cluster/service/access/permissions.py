@@ -2,8 +2,8 @@
 
 ``effects`` says what each operation needs. The queues and namespaces that it names are checked here. But only the
 state machine knows the queue of an existing task, and what else a write would cause. So the header carries the token's
-permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind
-therefore cannot be used to evade the check.
+permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags
+behind therefore cannot be used to evade the check.
 """
 
 from functools import lru_cache
@@ -24,7 +24,8 @@ from raftq_cluster.service.checks.effects import EFFECTS
 
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 _NOT_FOR_CLIENTS: Final = Refused("forbidden", "clients cannot send this operation")
-# These are frequent, and store nothing in the token's name unless they have a key. So they can stay without a header.
+# The operations that usually need no header with the token's name. They are frequent, and store nothing under that name
+# unless they have an idempotency key.
 _UNSIGNED: Final = frozenset({op.CLAIM, dialect.SETTLE})
 
 
@@ -37,10 +38,11 @@ class Caller(NamedTuple):
 
 
 def tenant_of(principal: Principal) -> str:
-    """Return who owns a token's quotas, idempotency keys and signal ids: its name, and its issuer if it has one.
+    """Return a token's tenant: the token's name, followed by its issuer if it has one.
 
-    Two issuers, and the tokens file, can each have the same name. The name of an operator, who has all permissions,
-    is marked.
+    The tenant owns the token's quotas, idempotency keys and signal ids. It includes the issuer because different
+    issuers, and the tokens file, can use the same name. The tenant of a token with all permissions begins with
+    ``UNLIMITED``.
     """
     marker = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
     issuer = principal.claims.get("iss", "").removeprefix("https://")
@@ -48,7 +50,7 @@ def tenant_of(principal: Principal) -> str:
 
 
 def refusal(grants: Grants, operation: Any) -> Refused | None:
-    """Return a refusal if clients cannot send an operation, or the grants lack a permission on a name in it."""
+    """Return a refusal if an operation is not for clients, or names a queue or namespace that the grants forbid."""
     if operation[KIND] == op.CLAIM and len(operation.queues) > MAX_NARROW_QUEUES:
         return _wide_claim_refusal(tuple(grants), operation.queues)
     return _refusal(grants, operation)
@@ -108,7 +110,8 @@ def _signed(caller: Caller, operation: Any, needed: int) -> Operation:
     fingerprint is bound to the token, so that another token cannot use the idempotency key to get a replay.
     """
     key, fingerprint, _, _, by, is_scheduler, _ = op.header_of(operation)
-    if key and fingerprint != dialect.DEDUPLICATE:  # the state machine must recognize that one
+    # Leave the special fingerprint ``DEDUPLICATE`` unchanged, because the state machine must recognize it.
+    if key and fingerprint != dialect.DEDUPLICATE:
         both = fingerprint + caller.name.encode()
         fingerprint = blake2b(both, digest_size=_FINGERPRINT_BYTES).digest()
     is_restricted = needed and not _has_everywhere(caller.grants, needed)

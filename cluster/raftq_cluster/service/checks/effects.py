@@ -77,11 +77,11 @@ def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
 def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
     needed = ALL if modify.more else 0
     for insert in modify.inserts:
-        if insert.options:  # it may wait for a task, or replace one
+        if insert.options:  # the insert may wait for another task, or replace a task
             needed = ALL
-    if modify.changes:  # one may be a move, or wait for a task
+    if modify.changes:  # a change may move its task, or make it wait for another task
         needed |= CHANGE | DELETE | INSERT | READ
-    if modify.deletes:  # one may give a child its outcome
+    if modify.deletes:  # deleting a workflow's child may report an outcome to the workflow
         needed |= DELETE | CHANGE
     if modify.depends:
         needed |= READ
@@ -98,17 +98,25 @@ def _settle_needs(settle: dialect.Settle, _grants: Grants) -> Iterable[Need]:
 
 
 def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
-    """An ack can give a child its outcome, and a nack can reschedule a task. Most workers may do both in this queue."""
+    """Return ``CHANGE`` if the state machine may have to check that permission for an ack or nack; otherwise 0.
+
+    An ack can report a child's outcome to its workflow, and a nack can reschedule a task. Most workers have the
+    permission on the queue, and need no further check.
+    """
     return 0 if settle.action == dialect.TOUCH or allows(grants, CHANGE, settle.queue) else CHANGE
 
 
 def _group_needs(change: op.PauseGroup | op.ConfigureGroup, grants: Grants) -> Iterator[Need]:
-    """A path needs the permission on one of its queues. The state machine leaves out the others."""
+    """Yield the ``admin`` permission that is needed to pause or configure a group.
+
+    For a path, it is enough to have it on some of the path's queues. The state machine skips the other queues.
+    """
     if not (change.is_path and permitted(patterns_of(change.queue), grants, ADMIN)):
         yield ADMIN, change.queue, False
 
 
-# Each prefix has a share of the plans and pauses (``core.tables.plans`` and ``pauses``), so no quota applies.
+# The effects of pausing or configuring a group. No storage quota applies, because ``core.tables.plans`` and ``pauses``
+# have their own limits for each prefix.
 _OF_GROUP: Final = Effects(
     needs=_group_needs,
     may_need=lambda change, _: ADMIN if change.is_path else 0,
@@ -143,11 +151,13 @@ EFFECTS: Final[dict[int, Effects]] = {
     ),
     op.CLAIM_DOCS: Effects(
         needs=lambda claim, _: [(CLAIM, it.namespace, True) for it in claim.sets],
-        may_need=lambda claim, _: READ if claim.task[0] else 0,  # the task whose lease it shares
+        # A claim that shares the lease of a task needs ``read`` on that task's queue.
+        may_need=lambda claim, _: READ if claim.task[0] else 0,
         stores_data=op.can_grow,
         stores_keys=_never,
     ),
-    # The state machine applies the share of the settings to every token (``core.handlers.ceilings``).
+    # Settings need no storage quota here, because the state machine itself limits each prefix's share of them
+    # (``core.handlers.ceilings``).
     op.CONFIGURE: Effects(
         needs=lambda configure, _: [(ADMIN, configure.pattern, False)],
         may_need=lambda _configure, _: 0,
@@ -162,7 +172,7 @@ EFFECTS: Final[dict[int, Effects]] = {
     ),
     op.CONFIGURE_GROUP: _OF_GROUP,
     op.PAUSE_GROUP: _OF_GROUP,
-    # It reaches only the keys of the token in its header.
+    # ``FORGET`` needs no permission, because a token can delete only its own idempotency keys.
     op.FORGET: Effects(
         needs=lambda _forget, _: (),
         may_need=lambda _forget, _: 0,
@@ -170,4 +180,4 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_keys=_never,
     ),
 }
-"""By the kind of operation, for those that clients may send."""
+"""The effects of each kind of operation that clients may send."""

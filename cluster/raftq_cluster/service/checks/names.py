@@ -64,7 +64,7 @@ def check_task_key(key: str, field: str = "key") -> None:
 
 
 def check_key_prefix(prefix: str) -> None:
-    """Refuse the ``key_prefix`` of an action as ``invalid`` if it would miss long keys."""
+    """Refuse a ``key_prefix`` as ``invalid`` if it is longer than the part of a long key that is stored."""
     if error := key_prefix_error(prefix):
         raise Refusal("invalid", error, field="key_prefix")
 

@@ -1,7 +1,8 @@
 """What the field ``path`` of a request selects. Pure.
 
-A path selects the queue with that name and all queues below it, by whole segments: ``/shop`` selects ``/shop/mail``, but
-not ``/shopping``. ``/shop/`` and ``/shop/*`` are the same path. A request acts on the queues that its token permits.
+A path selects the queue with that name and all queues below it, by whole segments: ``/shop`` selects ``/shop/mail``,
+but not ``/shopping``. ``/shop/`` and ``/shop/*`` are the same path. A request acts on the queues that its token
+permits.
 
 The meaning depends on no state, so it is the same for each page, retry and shard. That is why a missing first slash is
 not added: ``shop`` is another queue than ``/shop``, and a deletion in one must never reach the other.

@@ -29,7 +29,10 @@ WORKER_FIELDS: Final = frozenset(
 
 
 def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
-    """Yield the queues into which a modification puts what only workers write, unless the grants allow that."""
+    """Yield the queues in which a modification writes data that is reserved for workers.
+
+    Skip the queues on which the grants have ``change``.
+    """
     for insert in modify.inserts:
         if not allows(grants, CHANGE, insert.queue) and (
             is_worker_queue(insert.queue) or _has_fields(job_header_of(insert.optional))
@@ -48,5 +51,6 @@ def _has_fields(header: Value | None) -> bool:
     try:
         fields = msgspec.json.decode(loaded(header), type=RawHeader)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return True  # another parser may accept it
+        # Assume that an unreadable header has such fields, because a client's parser may accept it.
+        return True
     return any(getattr(fields, name) for name in WORKER_FIELDS)

@@ -1,7 +1,7 @@
 """Report memory and disks that are filling up: how full they are, what takes the space, and how to free it.
 
-A resource is a warning from ``WARNING_PERCENT`` on, and critical while new tasks are refused for it. A disk's percentage
-is of the space that tasks can use, so other files on it do not count until they leave no room.
+A resource is a warning from ``WARNING_PERCENT`` on, and critical while new tasks are refused for it. A disk's
+percentage is of the space that tasks can use, so other files on it do not count until they leave no room.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,7 +18,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.local_reads import read
 
 WARNING_PERCENT: Final = 80
-MAX_NAMED: Final = 3  # queues and namespaces in one problem
+MAX_NAMED: Final = 3  # the most queues and namespaces that one problem names
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
@@ -99,7 +99,8 @@ def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iter
     filling = _filling_disks(status)
     if status.capacity.lacks == "disk":
         full = [member for member in filling if member.is_full]
-        # Tasks in flight can take the room of a disk that is not full yet.
+        # No disk may be full yet, if the tasks in flight will use up the remaining space. Then name the node whose disk
+        # has caused the refusals.
         names = " and ".join(member.id for member in full) or status.capacity.disk_node
         disks = f"disks of {names} are" if len(full) > 1 else f"disk of {names} is"
         problem = Problem(
@@ -141,7 +142,7 @@ def _named(uses: Sequence[SpaceUse]) -> str:
 
 
 def _advice(more_space: str, uses: Sequence[SpaceUse]) -> str:
-    """Return how to get space, with the command that deletes the largest use."""
+    """Return advice on freeing space, with a command that deletes from the largest queue or namespace."""
     if not uses:
         return more_space
     name = uses[0].name

@@ -1,8 +1,9 @@
 """Group the errors that one line of code has raised, so that each bug is one problem. For ``task_problems``.
 
-The index of failures tells errors apart by their message, in which a name may vary that no mask recognizes. The line comes
-from the Python traceback of an error's newest task. A step that will be retried has no traceback, so its name and the
-type of its error stand for the line. Any other error without a traceback is a group of its own.
+The index of failures tells errors apart by their message, with its variable parts masked. If the masking misses a part,
+such as a name, one bug appears as many errors. The line of code comes from the Python traceback of an error's newest
+task. A step that will be retried has no traceback, so its name and the type of its error stand for the line. Any other
+error without a traceback is a group of its own.
 """
 
 import re
@@ -15,19 +16,20 @@ from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.local_reads import tasks_by_id
 
-MAX_ERRORS: Final = 200  # that are grouped, the most frequent first
-MAX_LINE_CHARS: Final = 1_000  # of an error in a problem
+MAX_ERRORS: Final = 200  # the most errors that are grouped, starting with the most frequent
+MAX_LINE_CHARS: Final = 1_000  # the longest error line that a problem quotes
 _frames: Final = re.compile(r'^  File "([^"\n]{1,300})(", line [0-9]{1,9},)', re.MULTILINE).findall
 _step_and_type: Final = re.compile(r"[^:\n]{1,200}: [\w.]{1,200}:").match
 
 
 class ErrorGroup(NamedTuple):
-    """Errors of one queue, the most frequent first."""
+    """The errors of one queue that were raised at the same place, the most frequent first."""
 
     failures: list[Failure]
-    frame: str  # a part of their errors: 'shop.py", line 12,' or 'charge: OSError:'
-    line: str  # the first line of the error of the first one's newest task
-    reason_code: str  # of that task
+    # The text that all these errors contain, such as 'shop.py", line 12,' or 'charge: OSError:'.
+    frame: str
+    line: str  # the first line of an example error, taken from the newest task of ``failures[0]``
+    reason_code: str  # the reason code of the same task
 
     @property
     def error(self) -> str:
@@ -58,7 +60,7 @@ def long_line(text: str) -> str:
 
 
 async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list[ErrorGroup]:
-    """Return the groups of the first ``MAX_ERRORS`` errors, the one that has occurred last first."""
+    """Group the first ``MAX_ERRORS`` errors. Return the groups, starting with the most recent."""
     by_id = {failure.examples[0]: failure for failure in failures[:MAX_ERRORS]}
     groups: dict[Hashable, ErrorGroup] = {}
     for task in await tasks_by_id(service, by_id):
@@ -76,9 +78,12 @@ async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list
 
 
 def _raising_frame(err: str) -> tuple[str, str]:
-    """Return the path and the line of the innermost frame of the first cause: for a workflow, that in its step."""
+    """Return the file and line where the original exception of a traceback was raised, or two empty strings.
+
+    For a workflow, that place is inside the step that has failed.
+    """
     frames = _frames(err.partition("\nThe above exception was the direct cause")[0])
-    # Those of raftq do not count, because it raises the errors of others again.
+    # Skip raftq's own frames, because they only re-raise the application's errors.
     frames = [frame for frame in frames if not re.search(r"raftq[/\\](jobs|workflows)\b", frame[0])]
     return frames[-1] if frames else ("", "")
 

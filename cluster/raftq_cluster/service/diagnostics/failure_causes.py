@@ -38,8 +38,8 @@ MAX_TEXT: Final = 200  # a field with more characters is not a trait
 MAX_TRAITS: Final = 5
 MIN_TASKS: Final = 3  # with fewer failed tasks, no trait is reported
 MIN_SHARED: Final = 0.5  # a trait is reported only if this fraction of failed tasks has it
-# That fraction must exceed the fraction among the other tasks by this much, because a trait of all tasks explains
-# nothing.
+# A trait must be this much more frequent among the failed tasks than among the other tasks, because a trait that all
+# tasks have explains nothing.
 MIN_EXCESS: Final = 0.2
 MAX_P_VALUE: Final = 0.01  # the significance level (p-value) that a trait must reach
 
@@ -72,14 +72,14 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     # ``queue`` is where the tasks are now, and ``origin`` where they failed. Retried tasks have not moved.
     if request.retried:
         failure = failure._replace(origin=failure.queue)
-    # The newest tasks would share whatever was enqueued last.
+    # Use the sample instead of the newest tasks, which could be alike merely because they were enqueued together.
     failed = await _read_tasks(service, failure.queue, failure.sample)
     failed_traits = [_traits_of_task(row) for row in failed]
     other_traits = await _traits_of_successes(service, failure.origin) or [
         _traits_of_task(row) for row in await _read_tasks(service, failure.origin) if not row.err
     ]
     shared = list(_shared_traits(failed_traits, other_traits))
-    # Workers come and go, so they are compared within one short period.
+    # Compare workers using only the newest failures, because the set of workers changes over time.
     newest = await _read_tasks(service, failure.queue, failure.examples)
     shared += await _shared_workers(service, failure, newest, retried=request.retried)
     shared.sort(key=_excess, reverse=True)
@@ -95,9 +95,11 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
 def failure_documents(
     service: ServiceApi, failures: Sequence[Failure], *, retried: bool
 ) -> list[diagnosis.Failure]:
-    """Return the documents of some errors, in which ``first`` is the ``since`` of their problem."""
+    """Return the response documents for some errors. Their ``first`` agrees with ``since`` in the list of problems."""
     documents = [convert(failure._asdict(), diagnosis.Failure) for failure in failures]
-    if retried:  # a task has only the time of its last attempt, which moves with each retry
+    if retried:
+        # Take the start of the failures from the queue's statistics, because a retried task records only the time of
+        # its last attempt.
         began = {queue.name: queue.since for queue in service.events().statistics().failing()}
         for document in documents:
             since = began.get(document.queue, 0)
@@ -118,7 +120,7 @@ async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()
     return [row for row in rows if row.value_bytes <= MAX_VALUE_BYTES]
 
 
-# --- what they share -----------------------------------------------------------------------------
+# --- shared traits -------------------------------------------------------------------------------
 
 
 def _traits_of_task(row: TaskRow) -> Traits:
@@ -201,7 +203,10 @@ def _excess(trait: SharedTrait) -> float:
 async def _shared_workers(
     service: ServiceApi, failure: Failure, failed: list[TaskRow], *, retried: bool
 ) -> list[SharedTrait]:
-    """Compare the workers of the failed tasks with those that completed tasks since the earliest of them failed."""
+    """Return the workers, hosts or releases that are significantly more common among the failed tasks.
+
+    The failed tasks are compared with the tasks that have succeeded since the first of these failures.
+    """
     if not failed:
         return []
     events = service.events()

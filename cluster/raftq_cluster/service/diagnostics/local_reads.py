@@ -14,11 +14,11 @@ async def read(service: ServiceApi, query: Query) -> Any:
 
 
 async def queue_stats(service: ServiceApi, *names: str) -> list[QueueStats]:
-    """Return those of these queues that have tasks."""
+    """Return the statistics of the named queues. Empty queues are left out."""
     return await read(service, Queues((), tuple(sorted(names)), len(names))) if names else []
 
 
 async def tasks_by_id(service: ServiceApi, ids: Collection[str], queue: str = "") -> list[TaskRow]:
-    """Return those of these tasks that exist, without their values; with ``queue``, those that are in it."""
+    """Read tasks by id, without their values. Skip missing tasks and, if ``queue`` is given, tasks in other queues."""
     query = Tasks(queue, "", tuple(ids), len(ids), omit_values=True)
     return await read(service, query) if ids else []

@@ -17,13 +17,15 @@ from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.service.api import ServiceApi
 
-MAX_SLOW_SYNC_MS: Final = 5_000  # with slower disks, writes can time out
-# A node without a leader believes a peer that has one only if the peer's report is this recent. Reports come each
-# second.
+# A slower disk sync is reported as critical, because writes can then time out.
+MAX_SLOW_SYNC_MS: Final = 5_000
+# A node that knows no leader takes the leader's name from a peer's status report only if the report is this recent.
+# Peers send a report each second.
 RECENT_REPORT_MS: Final = 1_500
 # For this long after a node's start, peers may still report it as unreachable.
 STARTING_MS: Final = 5_000
-MAX_LISTED_IDS: Final = 5  # in the warning about damaged values; the log has all
+# The most task ids in the warning about damaged values. The node's log lists all of them.
+MAX_LISTED_IDS: Final = 5
 # Nodes exchange their warnings as text, so this recognizes the result of ``damage_warning``.
 _DAMAGE_WARNING: Final = re.compile(r"the values of \d+ task\(s\) are damaged")
 
@@ -40,7 +42,10 @@ def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 
 def _cluster_view(status: Status) -> Status:
-    """Return the status with the leader that any node follows, and with members lost only if no node reaches them."""
+    """Return this node's status, completed with what its peers report.
+
+    It has a leader if any peer follows one. A member counts as lost only if no node reaches it.
+    """
     leaders = (
         member.leader
         for member in status.members
@@ -50,7 +55,8 @@ def _cluster_view(status: Status) -> Status:
         member._replace(role="follower") if member.is_relayed else member
         for member in status.members
     )
-    if status.leader != status.node:  # a follower reports its own outage at once
+    if status.leader != status.node:
+        # On a follower, use its current outage, because its own entry in the member list may be older.
         members = tuple(
             it._replace(outage=status.outage) if it.id == status.node else it for it in members
         )
@@ -106,7 +112,8 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
     for member in sorted(view.members, key=lambda member: member.id):
         if member.role != "lost":
             for warning in view.warnings if member.id == view.node else member.warnings:
-                if warning != member.outage:  # which is reported as such
+                # Skip the warning about an outage, which is reported as a separate problem.
+                if warning != member.outage:
                     nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
         is_damage = _DAMAGE_WARNING.match(warning)
@@ -180,9 +187,13 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 
 def _outage_problems(view: Status, explained: Collection[str]) -> Iterator[Problem]:
-    """Report the nodes that cannot serve, unless the cause is a problem of its own, as for the nodes ``explained``."""
+    """Report the nodes that cannot serve.
+
+    Skip a node if another problem reports the cause: a missing leader, a stalled disk, or the problem of a node in
+    ``explained``.
+    """
     members = [member for member in view.members if member.outage]
-    # Without the leader no follower can serve, so only the leader needs attention.
+    # If the leader cannot serve, report only the leader, because the followers' outages follow from that.
     for member in [it for it in members if it.id == view.leader] or members:
         if view.leader and member.id not in explained and not member.disk_stalled:
             entries = "entry" if member.lag == 1 else "entries"
@@ -269,7 +280,7 @@ def _slow_writes(status: Status) -> Problem:
 
 
 async def commit_problems(service: ServiceApi, status: Status) -> list[Problem]:
-    """Make a test write, and report it if the cluster has a leader but cannot commit."""
+    """Make a test write, and report a problem if writes are slow, or if the cluster has a leader but cannot commit."""
     stalled = {member.id for member in status.members if member.disk_stalled}
     if (status.outage or status.node in stalled) and status.leader != status.node:
         return []  # this follower cannot see a write complete, and ``node_problems`` says why

@@ -1,7 +1,10 @@
-"""Add to the reports of workflows why their children and cancellations wait, which neither a journal nor a status can know.
+"""Add to the reports of workflows why their children and their cancellations are waiting.
+
+Neither a workflow's journal nor its status has that information.
 
 The children are read with the client's own permissions, because a reason can name workers and quote an error. Reasons
-come from the verb ``reason``, which runs on the task's shard: no other knows its pauses and its workers.
+come from the verb ``reason``, which runs on the task's shard: only that shard knows the pauses and the workers of the
+task's queue.
 """
 
 from typing import Final
@@ -16,12 +19,14 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.actions import Call
 from raftq_cluster.service.workflows.status import CANCELLING, with_child
 
-LISTED_CHILDREN: Final = 16  # examined for each workflow of a list; a read of so many needs no slot
+# How many children are examined for each workflow in a list. A read of so few tasks does not count as a slow query
+# (``MAX_QUICK_READ_IDS``).
+LISTED_CHILDREN: Final = 16
 WORKFLOWS_PER_SLOT: Final = 20
 
 
 async def explain_cancellations(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
-    """Say in the status of each ready workflow that is being cancelled why no worker has claimed it."""
+    """For each workflow whose cancellation waits for a worker, add to its status why no worker has claimed it."""
     ready = [
         it for it in reply.workflows if it.state == "waiting" and it.status.startswith(CANCELLING)
     ]
@@ -43,7 +48,7 @@ async def _ask(call: Call, service: ServiceApi, id_: str) -> Reason:
 
 
 async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
-    """Complete the status of each workflow that waits for children, and their rows in its timeline."""
+    """Add to the statuses and timelines of workflows why the children that they wait for are not running."""
     waiting = [
         (it, it.waits.children)
         for it in reply.workflows
@@ -55,7 +60,8 @@ async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsRepl
 
     async def explain(child: TaskRow) -> Reason:
         reason = await _ask(call, service, child.id)
-        if child.at <= now_ms:  # it stands for the other ready children, too
+        if child.at <= now_ms:
+            # Remove what is specific to this child, because ``Explainer`` reuses the reason for other ready children.
             reason.text = reason.text.removeprefix(CANCELLING)
         return reason
 

@@ -27,7 +27,8 @@ from raftq_cluster.service.lru import Lru
 
 QUARTER_MS: Final = 900_000
 QUARTERS: Final = 4
-LONGEST_MS: Final = 2**40 - 1  # 35 years; a longer duration counts as this
+# About 35 years. Longer durations are clamped to this.
+LONGEST_MS: Final = 2**40 - 1
 BUCKETS_PER_DOUBLING: Final = 8
 _KEPT_BITS: Final = BUCKETS_PER_DOUBLING.bit_length()  # the leading bits that select a bucket
 
@@ -38,7 +39,7 @@ class _Quarter(NamedTuple):
     number: int  # its log time // QUARTER_MS
     waited: "array[int]"
     ran: "array[int]"
-    batches: list[int]  # how many were claimed, and how many tasks they had
+    batches: list[int]  # two counts: the claimed batches, and the tasks in them
 
 
 class Durations:
@@ -60,7 +61,8 @@ class Durations:
             self._waited[queue].add(ms, count)
         for ms, count in ran.items():
             self._ran[queue].add(ms, count)
-        if queue != OTHERS:  # which has no percentiles
+        # No percentiles are kept for ``OTHERS``, the sum of the untracked queues.
+        if queue != OTHERS:
             quarter = _current_quarter(self._track(queue), at_ms)
             _add_to_buckets(quarter.waited, waited)
             _add_to_buckets(quarter.ran, ran)
@@ -68,7 +70,10 @@ class Durations:
             quarter.batches[1] += sum(tally.batch_sizes)
 
     def _track(self, queue: str) -> deque[_Quarter]:
-        """Return the quarters of a queue, and mark it as recently used. If there are too many queues, forget one."""
+        """Return a queue's counts by quarter of an hour, and mark the queue as recently used.
+
+        If there are too many queues, evict the least recently used.
+        """
         quarters = self._queues.entries.get(queue) or deque(maxlen=QUARTERS)
         for evicted in self._queues.put(queue, quarters):
             self._forget(evicted)

@@ -9,13 +9,16 @@ from dataclasses import dataclass
 from typing import Final
 
 WINDOW_MS: Final = 300_000
-MIN_FAILURE_RATIO: Final = 0.1  # fewer failures are normal
+MIN_FAILURE_RATIO: Final = 0.1  # a lower failure ratio is considered normal
 MIN_RECOVERED: Final = 50
 
 
 @dataclass(slots=True)
 class FailureRun:
-    """The attempts since the second in which the first one failed. Times are log times of whole seconds, in ms."""
+    """Counts a queue's attempts since its current failures began.
+
+    Times are log times in ms, rounded down to a second.
+    """
 
     since: int = 0
     last_failed_at: int = 0

@@ -44,8 +44,8 @@ class Watches:
         """Return a future that completes when one of these distinct tasks should be read again. Cancel it after use.
 
         Its result is True if an event woke it. Claims, retries, moves and deletions wake every caller. Events of the
-        kind ``CHANGED``, such as a new value, wake only ``any_change``, and a new record in a log only ``logs``.
-        So does a write of a doc, whose id is ``"NAMESPACE ID"`` here.
+        kind ``CHANGED``, such as a new value, wake only ``any_change``, and a new record in a log wakes only ``logs``.
+        To wait for a write of a doc, watch ``logs`` with the id ``"NAMESPACE ID"``.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
@@ -69,7 +69,7 @@ class Watches:
     def wake(self, events: Sequence[Raw]) -> None:
         """Wake the callers that wait for the tasks of these events."""
         waiting = self._waiting
-        # Few events are watched. This filter runs in C, so the others cost no step of the interpreter.
+        # Most events have no watcher. ``map`` and ``compress`` skip them in C, which is faster than a Python loop.
         is_watched = map(waiting.__contains__, map(_id_of, events))
         for event in compress(events, is_watched):
             kind, id_ = event[0], event[2]  # the fields of ``core.events.Event``
@@ -101,7 +101,7 @@ class EventFeed:
 
     It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
     of callers: ``watches`` of single tasks, and readers, which follow all events. A reader's search of the window
-    blocks the event loop, so ``scheduler`` admits one at a time. Marks go to ``history``.
+    blocks the event loop, so ``scheduler`` admits one at a time. Events for the job history go to ``history``.
     """
 
     def __init__(self, readers_limit: Quota, history: History) -> None:
@@ -127,10 +127,12 @@ class EventFeed:
         self.watches.wake_all()
 
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
-        """Take the events of the log entry ``index``."""
-        self.rates.add(now_ms, events, self.window.end)  # first, because it needs the old ``end``
+        """Store and count the events of the log entry ``index``, and wake the callers that wait for them."""
+        # Count the events before adding them to the window, because ``rates`` needs the window's previous end.
+        self.rates.add(now_ms, events, self.window.end)
         if self.rates.finished_second is not None:
-            asyncio.get_running_loop().call_soon(self.rates.add_up)  # it can take milliseconds
+            # Add up the finished second in a separate callback, because that can take milliseconds.
+            asyncio.get_running_loop().call_soon(self.rates.add_up)
         self.window.add(index, now_ms, events)
         if self._readers:
             self._wake_readers()
@@ -138,7 +140,7 @@ class EventFeed:
             self.watches.wake(events)
 
     def record_history(self, index: int, now_ms: int, marks: Sequence[HistoryEvent]) -> None:
-        """Take the marks of the log entry ``index``."""
+        """Pass the history events of the log entry ``index`` to the job history."""
         self._history.record_history(index, now_ms, marks)
 
     async def flush_history(self) -> None:
@@ -146,7 +148,7 @@ class EventFeed:
         await self._history.flush()
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:
-        """Take the ids of the tasks whose logs have grown, and of the docs that were written."""
+        """Record progress and wake watchers. ``ids`` names the tasks whose logs have grown, and the written docs."""
         self.rates.tally.note_progress(now_ms, ids)
         self.watches.wake_log_readers(ids)
 

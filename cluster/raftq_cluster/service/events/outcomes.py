@@ -8,7 +8,8 @@ from raftq_cluster.service.events.tally import QueueTally
 
 MINUTE_MS: Final = 60_000
 MINUTES: Final = 5
-MIN_EXPIRED: Final = 3  # one or two may be chance
+# The fewest expired tasks that are reported, because one or two may be chance.
+MIN_EXPIRED: Final = 3
 
 
 @dataclass(slots=True)
@@ -44,7 +45,10 @@ class Outcomes:
             self._minutes[-1].expired += tally.expired
 
     def mostly_expired(self, now_ms: int) -> tuple[int, int] | None:
-        """Return how many tasks have expired and how many have ended, if most have expired and that still goes on."""
+        """Return the recent numbers of expired and of ended tasks, if most tasks expire; otherwise None.
+
+        Also return None if no task has expired in the last ``MINUTES`` minutes.
+        """
         if not any(it.expired and it.since > now_ms - MINUTES * MINUTE_MS for it in self._minutes):
             return None
         expired = sum(it.expired for it in self._minutes)

@@ -41,7 +41,10 @@ class ReaderScheduler:
 
     @asynccontextmanager
     async def wait_for_slot(self, tenant: str, *, is_behind: bool) -> AsyncIterator[None]:
-        """Wait for a time slice, which ends with the context. Do not await in it: all of it counts as CPU time."""
+        """Wait for a time slice, which lasts until the context exits.
+
+        Do not await inside the context, because its whole duration is charged as CPU time.
+        """
         async with (
             self._behind_by_tenant[tenant] if is_behind else nullcontext(),
             self._behind if is_behind else nullcontext(),

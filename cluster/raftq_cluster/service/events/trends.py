@@ -19,7 +19,7 @@ from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED
 from raftq_cluster.service.events.failure_runs import MIN_FAILURE_RATIO, WINDOW_MS
 from raftq_cluster.service.events.rates import STEP_MS, QueueHistory, Series, WorkRates
 
-# A queue fails always after this many retries in a row. One or two may be chance.
+# A queue counts as always failing after this many retries in a row. One or two may be chance.
 MIN_FAILED_IN_A_ROW: Final = 3
 # A queue fails often if, in the last RECENT_STEPS (five minutes), at least MIN_FAILED attempts and at least
 # MIN_FAILURE_RATIO of all attempts have failed. Fewer failures are normal.
@@ -36,7 +36,8 @@ class FailingQueue(NamedTuple):
     name: str
     since: int  # the start of the second in which the first attempt failed
     done: int  # tasks that were done since then
-    dead_lettered: int  # likewise; not counted if the queue fails always
+    # The tasks that were dead-lettered since then; 0 for a queue that fails always.
+    dead_lettered: int
 
 
 class Throughput(NamedTuple):
@@ -92,7 +93,11 @@ def growing_queues(rates: WorkRates, now_ms: int) -> dict[str, Throughput]:
 
 
 def keeps_growing(series: SeriesReply, for_ms: int) -> bool:
-    """Return whether more tasks arrived than ended in each fifth of a period (of up to an hour), and no fewer lately."""
+    """Return whether a queue has grown steadily during the last ``for_ms`` (at most an hour).
+
+    More tasks must have arrived than ended in each fifth of that period, and the queue must not have shrunk in the last
+    minute.
+    """
     counts = zip(series.inserted, series.done, series.failed, strict=True)
     growth = [inserted - done - failed for inserted, done, failed in counts][::-1]
     size = min(for_ms // STEP_MS, len(growth)) // _PARTS

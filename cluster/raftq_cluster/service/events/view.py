@@ -75,7 +75,7 @@ def filter_of(request: EventsRequest) -> EventFilter:
     """Return the filter for the events that a request asks for."""
     kinds = set(map(KINDS.index, request.kind or ())) or set(_ALL_BUT_COUNTS)
     if ids := request.id or ():
-        kinds.discard(COUNTS)  # counts are of no single task
+        kinds.discard(COUNTS)  # a ``counts`` event belongs to no task, so it cannot match an id
     id_ = msgpack.encode(ids[0]) if len(ids) == 1 else b""
     return EventFilter(mask_of(kinds), tuple(request.prefix), frozenset(ids), id_)
 
@@ -119,7 +119,7 @@ class EventView:
 
     @property
     def _since(self) -> Cursor:
-        """The cursor after which this client can get all its events."""
+        """The cursor after which no event that this client may read has been dropped."""
         return self._feed.window.start_for(self._grants)[0]
 
     def restricted(self, grants: Grants, tenant: str = NO_TOKEN) -> "EventView":
@@ -224,7 +224,10 @@ class EventView:
         return self._feed.rates.tally.claimed_at.get(id_, 0)
 
     def activity(self, id_: str) -> tuple[int, int]:
-        """Return when a held task was claimed at the latest, and when it or its logs were last written, or 0."""
+        """Return when a running task was claimed, and when the task or its logs were last written (0 if unknown).
+
+        If this node has not seen the claim, return the time at which its events begin as an upper bound.
+        """
         progressed_at = self._feed.rates.tally.progressed_at.get(id_, 0)
         return self.claimed_at(id_) or self._feed.restarted_at, progressed_at
 
@@ -255,7 +258,9 @@ class EventView:
                 return _Scan(found, decoded_to, is_end=False)
             matching = self._matching_events(entry, begin, event_filter)
             found += islice(matching, limit - len(found))
-            if next(matching, None) is not None:  # it does not fit, so the next slice must find it
+            if next(matching, None) is not None:
+                # This entry has more matches than the limit allows. The next scan resumes after the last returned
+                # event.
                 last_cursor, _event = found[-1]
                 return _Scan(found, last_cursor, is_end=False)
             decoded_to = (entry.log_index, entry.event_count)
@@ -283,7 +288,7 @@ class EventView:
     ) -> Iterator[tuple[Cursor, Event]]:
         for number, event in entry.events():
             position = (entry.log_index, number)
-            # This is ``has_kind`` without a call for each event.
+            # This inlines ``has_kind``, to save a call for each event.
             if position <= begin or not event_filter.kinds & (1 << event.kind):
                 continue
             visible = event if self._grants is None else _visible_part(event, self._grants)
@@ -324,7 +329,7 @@ def _visible_part(event: ev.Event, grants: Grants) -> ev.Event | None:
         return event if queue else None
     if allows(grants, READ, event.to):
         return event._replace(queue=queue)
-    # The error is stored in the task, which is now in a queue that the client may not read.
+    # Hide the error too, because it is stored in the task, which is now in a queue that the client may not read.
     return event._replace(to="", error="") if queue else None
 
 
@@ -352,7 +357,7 @@ def _is_position(after: str) -> bool:
 
 
 def parse_cursor(text: str) -> Cursor:
-    """Parse "INDEX-NUMBER" or "INDEX". A third number is for ``shards/verb_router``."""
+    """Parse "INDEX-NUMBER" or "INDEX". Ignore a third number, which only ``shards/verb_router`` uses."""
     index, number, *_ = f"{text}-0".split("-")
     return int(index), int(number)
 

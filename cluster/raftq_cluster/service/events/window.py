@@ -4,8 +4,8 @@ A cursor is a position between two events: ``(log index, number of that entry's 
 nodes number events in the same way, so a reader can continue at another node.
 
 On a node with tokens, a busy team must not evict the events of the others. So a log entry is split into runs of events
-of one prefix, and a full window spares the prefixes that have little. Each reader then has a start of its own, which
-depends on the prefixes that it may read.
+of one prefix, and a full window keeps the events of the prefixes that use little space. How far back a reader can go
+therefore depends on the prefixes that it may read.
 """
 
 from bisect import bisect_left, bisect_right
@@ -32,27 +32,32 @@ BATCHES: Final = 32
 # A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
 DROPPED_PART: Final = 16
 RESERVED_PART: Final = 4  # the prefixes share 1/RESERVED_PART of the window equally
-MAX_TRACKED_PREFIXES: Final = 256  # of which the last dropped event is known
-_AFTER_ALL_EVENTS: Final = 999_999_999  # a cursor's number that no event of an entry reaches
+# The most prefixes for which the window remembers the last dropped event.
+MAX_TRACKED_PREFIXES: Final = 256
+# An event number higher than any real one, for a cursor at the very end of a log entry.
+_AFTER_ALL_EVENTS: Final = 999_999_999
 
 Cursor: TypeAlias = tuple[int, int]
-# The prefix of an event's queue, which is charged for it, and that of the queue to which the task has moved.
+# Two prefixes of an event: that of its queue, and that of the queue to which the task has moved. The event counts
+# against the quota of the first.
 _Prefixes: TypeAlias = tuple[str, str]
-_NO_PREFIXES: Final = ("", "")  # without quotas
-_kind_of = itemgetter(0)  # of an event
-_queue_of = itemgetter(1)  # of an event
+_NO_PREFIXES: Final = ("", "")  # used for all events on a node without quotas
+# Getters for the kind and the queue of an event.
+_kind_of = itemgetter(0)
+_queue_of = itemgetter(1)
 _TO: Final = Event._fields.index("to")
-_cursor_of = itemgetter(0, 1)  # of an entry: the cursor after its last event
-_time_of = itemgetter(2)  # of an entry
+# Getters for the cursor after an entry's last event, and for the entry's log time.
+_cursor_of = itemgetter(0, 1)
+_time_of = itemgetter(2)
 _encode = msgpack.Encoder().encode
 _decode = msgpack.Decoder(list[Event]).decode
 
 
 class Entry(NamedTuple):
-    """The events of a log entry, or a run of them."""
+    """The events of a log entry, or a run of consecutive events from it that have the same prefixes."""
 
     log_index: int
-    event_count: int  # of the log entry, up to the end of this run
+    event_count: int  # the number of events in the log entry, up to the end of this run
     at: int  # log time
     kinds: int  # bit mask of the kinds of its events
     data: bytes
@@ -81,7 +86,8 @@ class EventWindow:
         # Plain tuples instead of ``Entry``, because the garbage collector stops tracking plain tuples of simple values.
         self._entries: list[tuple[int, int, int, int, bytes, _Prefixes]] = []
         self._bytes_by_prefix: dict[str, int] = {}
-        # The cursor and the time of the last dropped event: of some prefixes, and at the latest of all others.
+        # The cursor and time of the last dropped event of each tracked prefix. ``_floor`` is an upper bound of the same
+        # for all other prefixes.
         self._last_dropped: dict[str, tuple[Cursor, int]] = {}
         self._floor: tuple[Cursor, int] = ((0, 0), 0)
         self.has_quotas = False
@@ -97,7 +103,7 @@ class EventWindow:
         """Return the cursor after which the window has all events that these grants can read, and its log time."""
         if grants is None or not self.has_quotas:
             return self.since, self.since_ms
-        # A prefix is a pattern if it is that of a setting such as "/sh*".
+        # Compare with ``overlaps``, because the prefix of a settings event can itself be a pattern, such as "/sh*".
         readable = [(prefix_of(pattern), bits) for pattern, bits in grants]
         dropped = self._last_dropped
         return max([self._floor, *[dropped[it] for it in dropped if overlaps(readable, READ, it)]])
@@ -154,7 +160,7 @@ class EventWindow:
         return bisect_right(self._entries, cursor, key=_cursor_of)
 
     def _drop_oldest(self) -> None:
-        """Drop the oldest entries of the prefixes that have more than their equal share of the reserved part."""
+        """Free space by dropping the oldest entries, except those of prefixes that are within their reserved share."""
         target_bytes = self._max_bytes - self._max_bytes // DROPPED_PART
         by_prefix, dropped = self._bytes_by_prefix, self._last_dropped
         share = _equal_share(sorted(by_prefix.values()), self._max_bytes // RESERVED_PART)
@@ -184,7 +190,7 @@ def _runs_of(events: Sequence[Raw]) -> list[tuple[_Prefixes, Sequence[Raw]]]:
     names = {*map(_queue_of, events), *[event[_TO] for event in events if len(event) > _TO]}
     prefixes = {name: prefix_of(name) for name in names if name}
     first, *others = set(prefixes.values()) or {""}
-    if not others:  # the usual case needs no call for each event
+    if not others:  # fast path: all events have the same prefix
         return [((first, first), events)]
 
     def prefixes_of(event: Raw) -> _Prefixes:
@@ -195,7 +201,10 @@ def _runs_of(events: Sequence[Raw]) -> list[tuple[_Prefixes, Sequence[Raw]]]:
 
 
 def _equal_share(ascending: Sequence[int], total: int) -> int:
-    """Return how much each can keep of its size, if they share a total and the small ones leave the rest to the others."""
+    """Return the max-min fair share of ``total`` for consumers with these sizes, given in ascending order.
+
+    Consumers that need less than an equal share leave the remainder to the larger consumers.
+    """
     for position, size in enumerate(ascending):
         if size > (share := total // (len(ascending) - position)):
             return share

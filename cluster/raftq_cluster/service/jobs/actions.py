@@ -1,15 +1,16 @@
 """Carry out the verbs ``cancel`` and ``requeue``: select tasks, and plan one modification for each (see ``rules``).
 
-The modifications succeed or fail independently. If a task has changed since it was read, for example by a renewal, it is
-read and planned again. With a filter, tasks that are alike are first tried together.
+The modifications succeed or fail independently. If a task has changed since it was read, for example by a renewal, it
+is read and planned again. With a filter, tasks that are alike are first tried together.
 
 A retry must not requeue a job that has failed again, nor cancel the next use of a key. Two things prevent that:
 
-- A request with a filter has a time, ``before``, and leaves later tasks alone. Idempotency keys for a million jobs would
-  not fit into memory.
+- A request with a filter has a time, ``before``, and leaves later tasks alone. Idempotency keys for a million jobs
+  would not fit into memory.
 - A request without that time derives an idempotency key for each try on each task. The fingerprint is that of the
-  request, not of the modification, so a retry gets the stored outcomes whatever it plans. If there is nothing to change,
-  a *probe* takes the modification's place: a condition that cannot hold, which finds or stores the outcome "nothing".
+  request, not of the modification, so a retry gets the stored outcomes whatever it plans. If there is nothing to
+  change, a *probe* takes the modification's place: a condition that cannot hold, which finds or stores the outcome
+  "nothing".
 """
 
 from abc import ABC, abstractmethod
@@ -48,20 +49,23 @@ from raftq_cluster.service.jobs.rules import Plan
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
-MAX_TRIES: Final = 20  # for a task that keeps changing
-PAGE_TASKS: Final = 1_000  # few, because the journal of each workflow may have to be read
-# So many tasks are submitted at once, which takes about 10 ms: in one modification, or in one for each.
+MAX_TRIES: Final = 20  # how often a modification is tried if its task keeps changing
+# The most tasks that one request selects. The limit is low because each workflow's journal may have to be read.
+PAGE_TASKS: Final = 1_000
+# How many tasks are submitted at once, which takes about 10 ms. ``BATCH_TASKS`` applies if they share one modification,
+# and ``_BATCH_STEPS`` if each has its own.
 BATCH_TASKS: Final = 200
 _BATCH_STEPS: Final = 100
-_BATCH_BYTES: Final = 2**20  # of new values; a batch is submitted when it has them
+_BATCH_BYTES: Final = 2**20  # a batch is also submitted when its new job headers reach this size
 _KEY_BYTES: Final = 16
-_NO_TASK: Final = "-"  # stands for the id if no task has a key
-# Refusals that concern one task. The last two fail the whole request, unless it has changed another task.
+_NO_TASK: Final = "-"  # the placeholder id in a probe, if no task has the requested key
+# The refusals that are reported in the result of a single task. ``forbidden`` and ``store_full`` fail the whole request
+# instead, if it has changed no task.
 _TASK_ERRORS: Final = ("invalid", "too_large", "forbidden", "store_full")
 
 
 class _Step(NamedTuple):
-    """One try on one task. ``name`` is the id by which it was selected, or "" for the request's key."""
+    """One attempt to modify one task. ``name`` is the requested id, or "" if the task was selected by its key."""
 
     name: str
     task: wire.Task | None
@@ -69,10 +73,10 @@ class _Step(NamedTuple):
 
 
 class _Action(ABC):
-    """One request. A subclass has the rules of its verb."""
+    """Executes one ``cancel`` or ``requeue`` request. A subclass supplies the rules of its verb."""
 
     permission: int
-    """What the verb usually needs on the queue of a task."""
+    """The permission that the verb usually needs on the queue of a task."""
 
     def __init__(self, call: Call, client: ServiceApi, request: Any) -> None:
         self._call, self._client, self._request = call, client, request
@@ -81,8 +85,10 @@ class _Action(ABC):
         self._before: int | None = None if request.before is UNSET else request.before
         self._is_filter = not (request.ids or request.key)
         self._results: dict[str, api.ActionResult] = {}
-        self._obstacle: Refusal | None = None  # the first missing permission, or lack of space
-        self._allowed: dict[tuple[int, str], bool] = {}  # by permissions and queue
+        # The first ``forbidden`` or ``store_full`` refusal. It is raised if the request changes no task.
+        self._obstacle: Refusal | None = None
+        # A cache of permission checks, by bit mask and queue.
+        self._allowed: dict[tuple[int, str], bool] = {}
         self._parents: dict[str, wire.Task | None] = {}  # by id
         self._replacements: list[Any] = []  # the later tasks with the request's key
         without_key = json.encode([self.permission, replace(request, idempotency_key="")])
@@ -137,7 +143,9 @@ class _Action(ABC):
             cursor = Cursor(self._before)
         else:
             cursor = Cursor((await self._read("time", wire.TimeRequest())).now)
-            if request.idempotency_key and not request.dry_run:  # a retry would get a later time
+            if request.idempotency_key and not request.dry_run:
+                # Change nothing yet, and return only a cursor that fixes the time. If this request changed tasks, its
+                # retry would get a later time, and could change newer tasks too.
                 return api.ActionReply(results=[], before=cursor.time, next=str(cursor))
         self._before = cursor.time
         listing = Listing(self._call, self._client, request)
@@ -153,7 +161,10 @@ class _Action(ABC):
         return reply
 
     async def _find(self, names: Sequence[str]) -> dict[str, wire.Task | None]:
-        """Read tasks without their values. None stands for one that is missing, or of another function."""
+        """Read tasks without their values.
+
+        A name maps to None if its task is missing or belongs to another function.
+        """
         request, found = self._request, dict[str, wire.Task | None].fromkeys(names)
         if request.key:
             query = wire.TasksRequest(queue=request.queue, key=request.key, omit_values=True)
@@ -192,7 +203,10 @@ class _Action(ABC):
         return self._allowed[wanted, queue]
 
     async def _step(self, name: str, task: wire.Task | None) -> _Step:
-        """Plan a try. As for a modification, a task is hidden from a client that may neither read it nor do this."""
+        """Plan the modification of one task.
+
+        As in ``modify``, the task is reported as missing if the client may neither read it nor make this modification.
+        """
         if task is not None:
             is_later = self._before is not None and self._is_later(task, self._before)
             if is_later or (self._is_filter and not self._matches(task)):
@@ -211,7 +225,7 @@ class _Action(ABC):
     # --- modification -----------------------------------------------------------------------------
 
     async def _apply(self, tasks: dict[str, Any]) -> None:
-        """Put a result for each of the tasks into ``_results``."""
+        """Modify each task, retrying after conflicts, and record its result in ``_results``."""
         for attempt in range(MAX_TRIES):
             conflicts: list[str] = []
             batch: list[_Step] = []
@@ -239,11 +253,12 @@ class _Action(ABC):
         )
         sent = [step for step in steps if has_keys or step.plan.modification]
         if self._request.dry_run and self._is_filter:
-            # Only the permissions remain to be checked, and one task of each queue shows them.
+            # A dry run only has to check the permissions, so one task of each queue is enough.
             sent = list({step.task and step.task.queue: step for step in sent}.values())
         self._results |= {step.name: step.plan.result for step in steps}
         for step in sent:
-            del self._results[step.name]  # until its modification is known to be applied
+            # Record no result for this task until the outcome of its modification is known.
+            del self._results[step.name]
         if self._request.dry_run:
             replies = [await self._dry_run(step) for step in sent]
         else:
@@ -258,7 +273,8 @@ class _Action(ABC):
             elif reply.code == "dependency" and reply.failed[0].part != DEPEND:
                 conflicts.append(step.name)
             elif reply.code == "dependency":
-                # A probe, perhaps that of an earlier copy of the request.
+                # Only a probe fails on a ``depends`` part. This is either this step's probe, or the replayed probe of
+                # an earlier attempt of the request.
                 nothing = rules.unchanged(id_, "has changed since this request was first sent")
                 self._results[step.name] = (nothing if step.plan.modification else step.plan).result
             elif reply.code in _TASK_ERRORS:
@@ -273,12 +289,15 @@ class _Action(ABC):
         return conflicts
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:
-        """Like :meth:`_apply`, but skip later tasks, and change those that are alike together, which costs a fraction."""
+        """Like :meth:`_apply`, but skip the tasks that are newer than ``before``.
+
+        Tasks that need the same change share one modification, which is much cheaper.
+        """
         alike = defaultdict[object, list[wire.Task]](list)
         for task in tasks:
             if not self._is_later(task, before):
                 alike[rules.likeness(task)].append(task)
-        # The others come first, because they can depend on these.
+        # First handle the tasks that need individual plans, because they may depend on the tasks in the batches.
         await self._apply({task.id: task for task in alike.pop(None, ())})
         size = min(BATCH_TASKS, self._client.limits.max_operations)
         for batch in [
@@ -308,7 +327,11 @@ class _Action(ABC):
         return True
 
     def _key_of(self, step: _Step, attempt: int) -> str:
-        """The first key is the request's own, so that a client can delete it, and its reuse is noticed."""
+        """Return the idempotency key for one attempt on one task.
+
+        The first attempt on the first task uses the request's own key, so that the client can delete that key, and so
+        that its reuse for another request is detected.
+        """
         key: str = self._request.idempotency_key
         if not attempt and step.name in ("", *(self._request.ids or ())[:1]):
             return key
@@ -354,7 +377,7 @@ def _for_each(parts: Sequence[Any], tasks: Sequence[wire.Task]) -> list[Any]:
 
 
 def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:
-    """Count the results of a reply, and keep only the first ones of each outcome."""
+    """Count the results of a reply by outcome, and keep only the first ``max_results`` of each outcome."""
     results, reply.results, counts = reply.results, [], reply.counts
     for result in results:
         counts[result.outcome] = count = counts.get(result.outcome, 0) + 1
@@ -389,9 +412,9 @@ def _permission_for(modification: wire.ModifyRequest, task: wire.Task) -> int:
 
 
 def _rank(task: wire.Task | None) -> tuple[int, int]:
-    """Order tasks so that none gets to react to the cancellation of another.
+    """Return a sort key that keeps a selected task from reacting to the cancellation of another.
 
-    Blocked tasks come first and the newest of them first, because one that waits for any end could otherwise start.
+    Blocked tasks come first, newest first, because cancelling a dependency could otherwise start them.
     Children come after their workflows.
     """
     if task is None or task.after:
@@ -400,9 +423,13 @@ def _rank(task: wire.Task | None) -> tuple[int, int]:
 
 
 class _Cancel(_Action):
-    """A filter also cancels children, because they may fill the slots that their workflow would need to cancel them.
+    """Executes a ``cancel`` request.
 
-    A workflow must get its cancellation before the outcomes of its children, or it could catch those and go on.
+    A filter also cancels children directly, because they may occupy the worker slots that their workflow needs to
+    cancel them.
+
+    A workflow must be cancelled before its children. Otherwise it could catch their cancellations as errors and
+    continue.
     """
 
     permission = permissions.CHANGE
@@ -417,20 +444,26 @@ class _Cancel(_Action):
             raise Refusal("invalid", f"a job that is {state} cannot be cancelled", field="state")
         if state:
             return [(state,)]
-        # Whole queues are listed, so that no job escapes by changing its state. But a dry run must not count one twice.
+        # The second pass lists all active states, including "blocked" again, so that no job escapes by changing its
+        # state. A dry run omits "blocked" there, because it would count these jobs twice.
         return [("blocked",), [it for it in ACTIVE if it != "blocked" or not self._request.dry_run]]
 
     def _is_later(self, task: wire.Task, before: int) -> bool:
         if self._request.state == "failed":
             return task.modified > before
-        # A map begins further children while the operator confirms.
+        # Include newer children of a workflow that is being cancelled, because a map keeps starting children while the
+        # operator confirms the command.
         return task.created > before and task.parent not in self._ancestry.cancelling
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:
-        """Begin with the selected ancestors, from the top down, even if a later page lists them."""
+        """Cancel a page of tasks, after their ancestors that match the filter.
+
+        The ancestors are cancelled from the top down, even if they belong to a later page.
+        """
         ancestry, listed = self._ancestry, {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
-        first = {it.id: it for it in tasks if it.after and not it.parent}  # see ``_rank``
+        # Blocked tasks are cancelled early too; ``_rank`` explains why.
+        first = {it.id: it for it in tasks if it.after and not it.parent}
         first |= {it.id: it for task in tasks for it in ancestry.ancestors(task)}
         levels = defaultdict[int, list[wire.Task]](list)
         for task in first.values():
@@ -443,7 +476,7 @@ class _Cancel(_Action):
                 if is_changed:
                     ancestry.cancelling.add(id_)
                 if id_ not in listed and (self._request.dry_run or not is_changed):
-                    del self._results[id_]  # its own page reports it
+                    del self._results[id_]  # the page that lists this ancestor reports its result
         await super()._apply_page([it for it in tasks if it.id not in first], before)
 
     async def _is_left_to_parent(self, task: wire.Task) -> bool:
@@ -451,12 +484,14 @@ class _Cancel(_Action):
         is_shielded = len(ancestors) == MAX_DEPTH or any(
             it.id in self._ancestry.shielded for it in [task, *ancestors][:-1]
         )
-        # Its workflow waits until an operator requeues or cancels a dead-lettered child.
+        # A dead-lettered child is never shielded from cancellation, because its workflow waits until an operator
+        # requeues or cancels the child.
         is_shielded &= task.state != "failed"
         for ancestor in ancestors:
             if ancestor.id in cancelling or await self._is_selected(ancestor):
                 return is_shielded or task.parent not in cancelling
-        # These filters can select a child without its workflow, although they do not aim at it.
+        # No ancestor is being cancelled. Still spare a shielded child if the request filters by group, key prefix or
+        # time, because these filters can match a child by accident.
         request = self._request
         return is_shielded and bool(request.group or request.key_prefix or request.since)
 
@@ -465,11 +500,14 @@ class _Cancel(_Action):
             return rules.unchanged(task.id, "is already being cancelled")
         if task.parent and await self._is_left_to_parent(task):
             return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
-        if not task.kind and task.state == "running":  # it may be older than its function's record
+        if not task.kind and task.state == "running":
+            # Take the kind from the queue, because a job that was enqueued before its function was declared has no
+            # kind.
             queues = (await self._read("queues", QueuesRequest(exact=[task.queue]))).queues
             task = replace(task, kind=next((queue.kind for queue in queues), UNSET))
         plan = rules.cancellation(task, self._request)
-        for replacement in self._replacements:  # atomically, so that none of them starts
+        # Cancel the later tasks with the same key in the same modification, so that none of them starts.
+        for replacement in self._replacements:
             more = rules.cancellation(replacement, self._request).modification
             if (
                 plan.modification
@@ -477,7 +515,8 @@ class _Cancel(_Action):
                 and not (self._before and self._is_later(replacement, self._before))
             ):
                 plan.modification.changes += more.changes
-        # Otherwise the outcome shows whether a workflow has started.
+        # A dry run must read the journal to learn whether a workflow has started. A real run learns that from the
+        # outcome of its modification.
         if (
             self._request.dry_run
             and plan.modification
@@ -500,14 +539,15 @@ class _Cancel(_Action):
             return api.ActionResult(id=step.plan.result.id, outcome="deleted")
         if after.cancelled:
             return api.ActionResult(id=after.id, outcome="cancelled")
-        # A retry by key may have planned for another task.
+        # Use the planned task only if it is the changed task. In a retry, the key may have led to a newer task than the
+        # replayed outcome has.
         return rules.cancel_requested(
             step.task if step.task and step.task.id == after.id else after
         )
 
 
 class _Requeue(_Action):
-    permission = permissions.DELETE  # a move needs it
+    permission = permissions.DELETE  # moving a task out of a queue needs ``delete`` on that queue
 
     def _passes(self) -> Sequence[States]:
         state = self._request.state
@@ -523,7 +563,7 @@ class _Requeue(_Action):
     async def _plan(self, task: wire.Task) -> Plan:
         if self._is_filter and task.parent and is_done_queue(task.queue):
             parent = await self._parent(task.parent)
-            # The workflow has caught the failure, or this request requeues it.
+            # Skip the child if its workflow has handled the failure, or if this request requeues the workflow itself.
             if parent is None or parent.state != "failed" or await self._is_selected(parent):
                 return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
         if task.kind == "workflow" and task.state in ("failed", "finished", "cancelled"):
@@ -533,10 +573,11 @@ class _Requeue(_Action):
                         task.id, workflow.requeue_refusal, needs_fork=not task.after_needs
                     )
         if is_done_queue(task.queue):
-            # With the queue, because another team can use the same id in another shard.
+            # Name the queue too, because a task in another shard can have the same id.
             query = wire.TasksRequest(queue=task.queue, id=[task.id])
             with_value = await self._read("tasks", query)
-            # If it has changed meanwhile, the old version makes the modification fail.
+            # Take only the header, and keep the old version, so that the modification fails if the task has changed
+            # meanwhile.
             task = replace(task, job_header=next((it.job_header for it in with_value.tasks), UNSET))
             if gone := await self._missing_argument(task):
                 why = f"its argument, the job {gone}, is no longer kept. Enqueue both again"
@@ -550,7 +591,8 @@ class _Requeue(_Action):
         query = wire.TasksRequest(id=ids, limit=api.MAX_IDS, omit_values=True)
         try:
             found = {it.id for it in (await self._read("tasks", query)).tasks}
-        except Refusal as refusal:  # any producer can write the ids
+        except Refusal as refusal:
+            # The ids come from the job's producer, and may be malformed. Treat such jobs as missing.
             if refusal.code not in ("invalid", "too_large"):
                 raise
             found = set()

@@ -1,4 +1,4 @@
-"""Read what a bulk cancellation must know about the workflows above its tasks."""
+"""Read the ancestor workflows of the tasks in a bulk cancellation."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -12,11 +12,16 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.responses import decode_headers, task_document
 
-MAX_DEPTH: Final = 100  # ancestors of one task; reused ids can also form a cycle
+# The most ancestors that are followed from one task. This also ends a cycle, which reused ids can form.
+MAX_DEPTH: Final = 100
 
 
 class Ancestry:
-    """The unfinished ancestors of one page of tasks. The sets have the ids of both."""
+    """The unfinished ancestors of one page of tasks.
+
+    ``shielded`` has the ids of the children that are shielded from cancellation, and ``cancelling`` the ids of the
+    workflows that are being cancelled. Both cover the page's tasks and their ancestors.
+    """
 
     def __init__(self) -> None:
         self._tasks: dict[str, wire.Task] = {}
@@ -24,7 +29,10 @@ class Ancestry:
         self.cancelling: set[str] = set()
 
     async def read(self, reader: ServiceApi, tasks: Sequence[wire.Task]) -> None:
-        """Read one generation at a time. Children are read again, because a listing omits their headers."""
+        """Read the ancestors of ``tasks``, one generation at a time.
+
+        The tasks that have a parent are read again too, because a listing omits their headers.
+        """
         self._tasks = {it.id: it for it in tasks if it.kind == "workflow" and not it.parent}
         ids = {it.id for it in tasks if it.parent}
         for _ in range(MAX_DEPTH + 1):

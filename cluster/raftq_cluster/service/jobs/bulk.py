@@ -1,8 +1,8 @@
 """Carry out the verbs ``delete_tasks`` and ``move_tasks``, in the shard that has the queue.
 
 Each batch is a page of the queue's listing, and becomes one ordinary modification with the client's permissions. So
-dependents, parents, keys and the history are treated as for a single task. No task becomes a document on the way, which
-would take longer than its deletion (``scripts/bench backlog-tools``).
+dependents, parents, keys and the history are treated as for a single task. The rows are not converted to documents,
+because converting a task takes longer than deleting it (``scripts/bench backlog-tools``).
 """
 
 from collections.abc import Callable, Sequence
@@ -25,10 +25,10 @@ from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, filter_of, queue
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 
-# The tasks of one modification, which takes about 10 ms.
+# How many tasks one modification deletes or moves. Either takes about 10 ms.
 BATCH_DELETES: Final = 1_000
 BATCH_MOVES: Final = 200
-BATCHES: Final = 10  # of one request
+BATCHES: Final = 10  # the most batches that one request processes
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
@@ -68,7 +68,8 @@ async def _delete_under(
         except Refusal as refusal:
             if not total.count or refusal.code == UNKNOWN:
                 raise
-            break  # as in ``_Action.run``
+            # Return the count so far. The client gets the error with its next request.
+            break
         total.count += reply.count
         total.workflows += reply.workflows
         total.claimed += reply.claimed
@@ -109,7 +110,7 @@ async def move_tasks(
 
 
 class _Action:
-    """One request. ``modify_of`` returns the modification that has one part for each of some tasks."""
+    """Executes one bulk deletion or move. ``modify_of`` builds the modification for a batch of tasks."""
 
     def __init__(
         self,
@@ -138,7 +139,8 @@ class _Action:
                 if not reply.count or refusal.code == UNKNOWN:
                     raise
                 break  # the client learns the count, and gets the error with its next request
-            # A page of a search that is empty has used the search's budget.
+            # Stop after the last page. Also stop if a filtered page has yielded nothing, because that search has
+            # already scanned as much as one request may.
             if not position or (any(self._filter) and reply.count == count):
                 break
         reply.next = f"{reply.before}:{position}" if position else UNSET
@@ -146,17 +148,20 @@ class _Action:
 
     async def _batch(self, page: TaskPage, reply: api.BulkReply, now_ms: int) -> str:
         """Change the tasks of one page, and count them in ``reply``. Return the position of the next page, or ""."""
-        # The read of the time has made this node's state current.
+        # A stale read is enough, because this node caught up with the leader when ``run`` read the time.
         answer = await self._client.read(page, stale=True)
         self._index, (rows, position), before = answer.index, answer.value, reply.before
         unclaimed = [row for row in rows if not (row.at > now_ms and has_holder(row))]
         claimed = len(rows) - len(unclaimed)
-        is_schedules = role_of(page.query.queue) == "schedules"  # each run changes its schedule
+        # For schedules, compare the creation time, because each run updates a schedule's ``modified``.
+        is_schedules = role_of(page.query.queue) == "schedules"
         rows = [it for it in unclaimed if (it.created if is_schedules else it.modified) <= before]
         count = len(rows)
         if not (self._request.force or is_done_queue(page.query.queue)):
             rows = [row for row in rows if row.kind != WORKFLOW]
-            if self._request.group:  # its workflows stay, and may have to undo these children
+            if self._request.group:
+                # Also skip the children whose workflows still await them. The group's workflows are kept, and may have
+                # to undo these children.
                 rows = [row for row in rows if not owes_outcome(row.optional)]
         skipped = count - len(rows)
         reply.count += await (self._preview(rows) if self._request.dry_run else self._apply(rows))
@@ -165,7 +170,7 @@ class _Action:
         return str(position)
 
     async def _preview(self, rows: list[TaskRow]) -> int:
-        """Return the number of tasks. Only the permissions remain to be checked, and one task shows them."""
+        """Return how many tasks would be changed. A dry run on the first task checks the permissions for all."""
         if rows:
             answer = await self._client.read(queries.DryRun(self._modify_of(rows[:1])), stale=True)
             if not _is_conflict(answer.value):

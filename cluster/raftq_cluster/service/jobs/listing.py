@@ -1,8 +1,8 @@
 """List and count jobs by function and state, from the tasks and the counts of their queues.
 
 A listing is a sequence of *scans*, each of one queue. A cursor is ``TIME:PASS:POSITION:QUEUE``: the ``before`` of an
-action or the ``since`` of a list, as of the first page, and the scan at which the next page begins. Every page lists the
-queues again, because they can come and go.
+action or the ``since`` of a list, as of the first page, and the scan at which the next page begins. Every page lists
+the queues again, because they can come and go.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -31,14 +31,15 @@ Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int
 """Executes the verb with this name."""
 States: TypeAlias = Sequence[wire.JobState]
 
-MAX_QUEUES: Final = 100_000  # under one path
-MAX_PAGES: Final = 20  # of tasks that one request examines
-_ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
-_MAX_FAILURES: Final = 1_000  # the most groups that a node lists
+MAX_QUEUES: Final = 100_000  # the most queues that a path may select
+MAX_PAGES: Final = 20  # the most pages of tasks that one request reads
+# Once the values in a reply reach this size, no further page of tasks is read.
+_ENOUGH_BYTES: Final = 2**20
+_MAX_FAILURES: Final = 1_000  # the most distinct errors that the verb ``failures`` returns
 
 ACTIVE: Final[States] = ("waiting", "scheduled", "retrying", "blocked", "running", "suspended")
 _ALL_STATES: Final[States] = (*ACTIVE, "failed", "finished", "cancelled")
-# The states by which a list of tasks can be filtered.
+# Maps a job's state to the corresponding state filter of the verb ``tasks``.
 _TASK_STATES: Final[dict[str, wire.TaskState]] = {
     "waiting": "ready",
     "scheduled": "scheduled",
@@ -70,11 +71,11 @@ class Cursor(NamedTuple):
 class _Scan(NamedTuple):
     pass_number: int
     queue: str
-    states: States  # the wanted ones that this queue can have
+    states: States  # the requested states that tasks in this queue can have
 
 
 def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
-    """Return whether a task has what the fields of ``wire.TaskFilter`` ask for, as ``TaskFilter.may_select`` does."""
+    """Return whether a task matches the fields of ``wire.TaskFilter``. This mirrors ``TaskFilter.may_select``."""
     return (
         selection.group in (UNSET, task.group)
         and selection.origin in (UNSET, task.origin)
@@ -124,7 +125,7 @@ class Listing:
         """
         place = (cursor.pass_number, cursor.queue)
         scans = [scan for scan in await self._scans(passes) if scan[:2] >= place]
-        scans.reverse()  # the next one is last
+        scans.reverse()  # use the list as a stack, with the next scan at its end
         position = cursor.position if scans and scans[-1][:2] == place else FIRST_PAGE
         found: list[wire.Task] = []
         for _ in range(MAX_PAGES):
@@ -138,7 +139,8 @@ class Listing:
             if not position:
                 position = FIRST_PAGE
                 scans.pop()
-            elif any(self._filter) and not tasks:  # the search has used its budget
+            elif any(self._filter) and not tasks:
+                # The search has scanned as much as one request may, without a match.
                 break
         if not scans:
             return found, None
@@ -168,14 +170,17 @@ class Listing:
                 return [task for task in page.tasks if task.state in scan.states], page.next or ""
 
     async def _scans(self, passes: Sequence[States]) -> list[_Scan]:
-        """Return the scans in their order, without those for which the counts of a queue show nothing."""
+        """Return the scans in order. Skip a queue if its counts show that it has no task in the wanted states."""
         queues = await self._queues()
-        with_failures: set[str] = set()  # a dead-letter queue can have any name
+        # Look up which queues have failed tasks, because a dead-letter queue can have any name.
+        with_failures: set[str] = set()
         if any("failed" in states for states in passes):
-            name = self._selection.queue  # which need not be a valid path
+            # A queue name with "*" may not be a valid path. In that case, ask for the failures of all queues.
+            name = self._selection.queue
             path = self._selection.path or (UNSET if name and "*" in name else name)
             request = FailuresRequest(path=path, limit=_MAX_FAILURES)
-            # A policy agent does not decide about failures, and the names only choose among the client's queues.
+            # Read with the node's permissions, because a policy agent cannot grant this query. That reveals nothing,
+            # because the result only selects among the queues that the client may read.
             reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
             _, reply = await self._call(reader, "failures", request)
             with_failures = {failure.queue for failure in reply.failures}
@@ -203,7 +208,10 @@ class Listing:
 async def queues_under(
     call: Call, client: ServiceApi, path: str | UnsetType
 ) -> tuple[int, list[Queue]]:
-    """Return the log index and the readable queues at or below a path, by name; without one, those of all functions."""
+    """Return the log index and the readable queues at or below a path, sorted by name.
+
+    Without a path, return the queues of all functions.
+    """
     index, reply = await call(client, "queues", _queues_at(path, limit=MAX_QUEUES))
     if len(reply.queues) == MAX_QUEUES:
         detail = f"there are {MAX_QUEUES:,} queues or more: give a longer path"
@@ -220,17 +228,19 @@ def _queues_at(path: str | UnsetType, *names: str, **fields: Any) -> QueuesReque
 
 
 def _states_in(queue: Queue, *, has_failures: bool) -> States:
-    """Return the states that the tasks of a queue can have before the next page is read."""
+    """Return the states that the tasks of a queue may have, judging by its role and its counts."""
     if queue.role == "dead_letter":
         return ("failed",)
     if queue.role == "done":
-        return ("failed", "finished", "cancelled")  # a failed child has ended
+        # A workflow's failed child can be in the done queue too.
+        return ("failed", "finished", "cancelled")
     states = [
         state
         for state in ACTIVE
         if state not in ("blocked", "retrying", "suspended") or getattr(queue, state)
     ]
-    states += ["cancelled"] if queue.claimed else []  # until its worker has stopped
+    # A cancelled job stays claimed in this queue until its worker has stopped it.
+    states += ["cancelled"] if queue.claimed else []
     return [*states, "failed"] if has_failures else states
 
 
@@ -240,7 +250,8 @@ async def jobs(
     """Return a page of the jobs that match a filter."""
     states = (document.state,) if document.state else _ALL_STATES
     cursor = Cursor.parse(document.cursor) if document.cursor else Cursor(document.since)
-    # A client turns "2d" into a later time for each page, and the backend would search again for each new filter.
+    # Keep the first page's ``since`` for all pages. A client may compute a later time from "2d" for each page, and the
+    # backend would restart its search for each new filter.
     listing = Listing(call, client, replace(document, since=cursor.time), document.text)
     tasks, following = await listing.page(
         [states], cursor, document.limit, with_values=not document.omit_values
@@ -251,7 +262,7 @@ async def jobs(
 async def job_counts(
     call: Call, client: ServiceApi, document: api.JobCountsRequest
 ) -> tuple[int, api.JobCountsReply]:
-    """Return the counts of each function's queues as one item."""
+    """Return the job counts of each function, combined from its work, dead-letter and done queues."""
     names = [name for function in document.exact or () for name in queues_of(function)]
     request = _queues_at(
         document.path,

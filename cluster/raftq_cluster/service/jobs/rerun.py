@@ -1,7 +1,7 @@
-"""Carry out the verb ``rerun``: enqueue a job like a kept task or a record of the history.
+"""Carry out the verb ``rerun``: enqueue a copy of an ended job, from its task or from its record in the history.
 
-It reads and modifies with the client's own permissions. The fingerprint is that of the request, so a retry gets the first
-outcome even if its source has changed or is gone.
+It reads and modifies with the client's own permissions. The fingerprint is that of the request, so a retry gets the
+first outcome even if its source has changed or is gone.
 """
 
 from typing import Final
@@ -38,7 +38,9 @@ async def rerun(
     except Refusal as error:
         if request.dry_run or not request.idempotency_key or error.problem().retryable:
             raise
-        refusal, document = error, rules.probe(request.id)  # this may be a retry
+        # This may be the retry of a request that has succeeded. Send a probe to look up its stored outcome before
+        # raising the error.
+        refusal, document = error, rules.probe(request.id)
     document.claimant = request.claimant
     if request.dry_run:
         index, reply = await call(client, "modify", replace(document, dry_run=True))

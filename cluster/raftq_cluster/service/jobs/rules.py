@@ -27,7 +27,7 @@ _STATE_TEXTS: Final = {
 
 
 class Plan(NamedTuple):
-    """The result for one task, provided that the ``modification`` is applied, if there is one."""
+    """The modification to apply to one task, if any, and the result to report if it succeeds."""
 
     result: api.ActionResult
     modification: wire.ModifyRequest | None = None
@@ -44,7 +44,10 @@ def refused(id_: str, detail: str, *, needs_fork: bool = False) -> Plan:
 
 
 def probe(id_: str) -> wire.ModifyRequest:
-    """Return a modification that cannot succeed. With an idempotency key, it finds the outcome of an earlier request."""
+    """Return a modification that cannot succeed.
+
+    With an idempotency key, it finds the outcome of an earlier request.
+    """
     return wire.ModifyRequest(depends=[wire.Target(id=id_, version=IMPOSSIBLE_VERSION)])
 
 
@@ -54,7 +57,10 @@ def function_of(task: wire.Task) -> str:
 
 
 def likeness(task: wire.Task) -> object:
-    """Return the fields on which a plan for the task depends. Return None if it also depends on other data or tasks."""
+    """Return a key that is equal for tasks that need the same plan.
+
+    Return None if the task needs its own plan, because that depends on other tasks or on further data.
+    """
     if task.claimant or task.after or task.parent or task.cancelled or task.kind == "workflow":
         return None
     has_users = bool(task.key or task.after_needs)
@@ -62,7 +68,10 @@ def likeness(task: wire.Task) -> object:
 
 
 def acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
-    """Return an empty modification that may change a task even if it is held, and never counts as its holder's."""
+    """Return an empty modification that may change a task even while a worker holds it.
+
+    The modification is attributed to ``claimant``, and never to the task's holder.
+    """
     if not task.claimant:
         return wire.ModifyRequest(claimant=claimant)
     if claimant == task.claimant:  # for example, a step cancels its own workflow
@@ -76,8 +85,9 @@ def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
     if is_done_queue(task.queue) or task.cancelled:
         return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
     modification = acting_on(task, request.claimant)
-    # The worker of a plain task stops only when the task is gone. But until a worker has declared its function, a job
-    # looks like a plain task, and if it were deleted, a later job would count it as succeeded.
+    # Delete a plain task, because its worker stops only when the task is gone. But cancel anything that may be a job: a
+    # job looks like a plain task until a worker has declared its function, and its dependents would take its deletion
+    # for a success.
     may_be_job = api.may_be_function(function_of(task)) and task.state != "running"
     if task.kind or task.key or task.after_needs or may_be_job:
         change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
@@ -97,7 +107,7 @@ def cancel_requested(workflow: wire.Task) -> api.ActionResult:
 
 
 def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
-    """Return the plan to requeue a task. If it has ended, it must have its value, in JSON.
+    """Return the plan to requeue a task. If the task has ended, it must have been read with its ``job_header``.
 
     For a workflow, the caller must also check that a step would run.
     """
@@ -110,9 +120,11 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         return refused(
             task.id, f"the job {task.id} cannot be requeued: its function has not ended yet"
         )
-    if task.cancelled and task.state == "failed":  # its workflow may have compensated for it
+    if task.cancelled and task.state == "failed":
+        # Refuse a failed child, because its workflow may already have compensated for the failure.
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
-    # An inbox message makes a workflow ready, but its failing step still waits for the retry.
+    # Leave a task alone if it has not failed. A workflow with a failing step is requeued even if it is ready: an inbox
+    # message may have woken it, while the step still waits for its retry.
     if task.state in ("blocked", "running") or (
         task.state in ("waiting", "suspended")
         and queue == task.queue
@@ -121,8 +133,8 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         return unchanged(
             task.id, _STATE_TEXTS.get(task.state, f"has not failed: it is {task.state}")
         )
-    # The claim count stays: it shows that the job has started, so that its ``expires`` no longer applies. But a redrive
-    # policy of SQS would dead-letter the task again for that count.
+    # Keep the claim count, which shows that the job has started, so that its ``expires`` no longer applies. Reset the
+    # count only in an SQS queue, whose redrive policy would otherwise dead-letter the task again.
     change = wire.Change(
         id=task.id,
         version=task.version,

@@ -65,7 +65,7 @@ def check_completion(change: wire.Change, path: str) -> None:
 
 
 def job_document(task: wire.Task) -> wire.Job:
-    """Return the job that a task stores. The task must have been read."""
+    """Return the job that a task stores. The task must come from a read, because only reads set its ``state``."""
     assert task.state is not UNSET
     return wire.Job(
         id=task.id,
@@ -95,7 +95,7 @@ def arguments_in(value: bytes | Raw) -> Raw:
 
 
 def without_outcome(header: bytes | Raw) -> Raw | UnsetType:
-    """Return the header of a job without what its runs have left there; UNSET if there is nothing."""
+    """Return a job's header without the fields that its runs have added; UNSET if it has no such fields."""
     fields = fields_of(header)
     kept = {name: field for name, field in fields.items() if name not in _OUTCOME_FIELDS}
     return UNSET if len(kept) == len(fields) else Raw(json.encode(kept))

@@ -30,13 +30,17 @@ _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
-_COUNTED_PARTS: Final = 1_000  # of each list
+# How many parts of each list have their values measured. Further parts count against ``max_envelope_bytes``.
+_COUNTED_PARTS: Final = 1_000
 
 NO_ROOM: Final = NotDone(
     UNKNOWN,
     "too many responses have not been read yet (max_sending_bytes): retry the claim with its idempotency key",
 )
-"""Replaces a large claim of a tenant whose quota is used up, because a reply that waits would hold its values in memory."""
+"""The outcome that replaces a large claim's result if the tenant has too many unread responses.
+
+Delaying the response instead would keep its values in memory.
+"""
 
 
 class _Builder(NamedTuple):
@@ -57,7 +61,10 @@ async def decode_large(service: ServiceApi, body: bytes, type_: type[T]) -> T:
 
 
 def _decode(body: bytes, type_: type[T], max_envelope_bytes: int) -> T:
-    """Measure the values first, because millions of small items would take seconds and gigabytes to decode."""
+    """Decode a request, after checking its size without its values.
+
+    The check comes first because millions of small items would take seconds and gigabytes to decode.
+    """
     try:
         if len(body) > max_envelope_bytes:
             outline = decode(body, _outline_type())
@@ -71,9 +78,10 @@ def _decode(body: bytes, type_: type[T], max_envelope_bytes: int) -> T:
 
 @cache
 def _outline_type() -> Any:
-    """Return a type that decodes only where the values of any request are, and skips the rest without using memory."""
+    """Return a type that decodes only the values of a request, as ``Raw``, so that they can be measured cheaply."""
     part: Any = defstruct("Part", [(name, Raw, Raw()) for name in _VALUE_FIELDS])
-    # Unlike a list, an array with fixed fields skips further items.
+    # Decode each list as an array-like struct with a fixed number of fields. msgspec skips any further items, whereas a
+    # list would allocate all of them.
     items: list[Any] = [(f"item{number}", part, None) for number in range(_COUNTED_PARTS)]
     parts = defstruct("Parts", items, array_like=True)
     fields: list[Any] = [("arguments", Raw, Raw()), ("job_header", Raw, Raw())]
@@ -89,7 +97,7 @@ def _value_bytes(outline: Struct | Raw | None) -> int:
 
 
 def has_large_values(document: ModifyRequest) -> bool:
-    """Return whether the inserts and changes of a modification are large together."""
+    """Return whether the values in a modification's inserts and changes exceed ``LARGE_BYTES`` in total."""
     parts: list[Any] = [*document.inserts, *document.changes]
     sizes = [len(part.value or b"") + len(part.job_header or b"") for part in parts]
     return sum(sizes) + sum([len(it.result or b"") for it in document.changes]) > LARGE_BYTES
@@ -102,7 +110,7 @@ async def build(
     *,
     is_large: bool,
 ) -> T:
-    """Call a verb's function ``build``."""
+    """Call a verb's function ``build``. For a large request, call it in a thread."""
     if not is_large:
         return function(service, document)
     run = partial(function, _Builder(service.limits, id_source()), document)
@@ -120,7 +128,10 @@ def claimed_bytes(outcomes: Sequence[Outcome]) -> int:
 
 
 async def render(service: ServiceApi, outcomes: Sequence[Outcome], function: Callable[[], T]) -> T:
-    """Call a function that renders outcomes. Large claims count as unread responses meanwhile.
+    """Call a function that renders outcomes.
+
+    If they have large claimed values, call it in a thread, and count the values against the quota for unread responses
+    meanwhile.
 
     Raises:
         Refusal: as the function; ``outcome_unknown``, see ``NO_ROOM``.

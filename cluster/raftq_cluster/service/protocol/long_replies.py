@@ -21,7 +21,8 @@ Row = TypeVar("Row")
 Converted = TypeVar("Converted")
 
 BATCH_ROWS: Final = 1_000
-QUICK_BYTES: Final = 16 * 1024  # whatever they contain, decoding them takes milliseconds at most
+# Data up to this size is decoded on the event loop, because that takes a few milliseconds at most.
+QUICK_BYTES: Final = 16 * 1024
 CHUNK_BYTES: Final = 256 * 1024
 # A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
@@ -32,7 +33,8 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
     converted: list[Converted] = []
     for begin in range(0, len(rows), BATCH_ROWS):
         if len(rows) > BATCH_ROWS:
-            await asyncio.sleep(0)  # before the first batch too, because the query was slow already
+            # Yield before the first batch too, because the query for so many rows has already blocked the loop.
+            await asyncio.sleep(0)
         converted += map(convert, rows[begin : begin + BATCH_ROWS])
     return converted
 
@@ -40,7 +42,7 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
 async def compute(
     client: ServiceApi, size_bytes: int, function: Callable[[], Converted]
 ) -> Converted:
-    """Call a pure function that decodes ``size_bytes`` of a client's data; in a thread, unless that is little.
+    """Call a pure function that decodes ``size_bytes`` of a client's data. Above ``QUICK_BYTES``, use a thread.
 
     Raises:
         Refusal: as :func:`holding`.
@@ -53,7 +55,7 @@ async def compute(
 
 @contextmanager
 def holding(client: ServiceApi, size_bytes: int) -> Iterator[None]:
-    """Count loaded values as an unread response while their request waits, unless they are small.
+    """Count ``size_bytes`` against the client's quota for unread responses during the context, unless that is small.
 
     Raises:
         Refusal: ``too_busy``: the client has used its quota of ``max_sending_bytes``.
@@ -110,7 +112,10 @@ def drain_chunks(chunks: list[bytes], unread: Reservation) -> Iterator[bytes]:
 
 
 def _long_list_field(reply: Reply) -> str:
-    """Return the name of the reply's first list of two or more items, or "". Each item can have a large value."""
+    """Return the name of the reply's first list of two or more items, or "".
+
+    Even such a short list is encoded in chunks, because each item can have a large value.
+    """
     for name in reply.__struct_fields__:
         value = getattr(reply, name)
         if isinstance(value, list) and len(value) > 1:

@@ -57,13 +57,13 @@ def task_document(
     A read passes the log time as ``now_ms``, which adds ``state`` and ``function``. Claims and modifications do not,
     because they are frequent, and their callers know both.
     """
-    # Assignments are faster than keywords, for each of which msgspec searches the fields (``scripts/bench jobs``).
+    # Assigning the fields is faster than passing keywords, which msgspec must look up (``scripts/bench jobs``).
     task = wire.Task(id=row.id, version=row.version, queue=row.queue, at=row.at)
     task.claimant, task.claimed_at, task.claims = row.claimant, claimed_at or UNSET, row.claims
     task.attempt, task.priority, task.expired_leases = row.attempt, row.priority, row.expired_leases
     task.created, task.modified, task.origin = row.created, row.modified, row.origin
     task.kind = wire.KINDS[row.kind] if row.kind else UNSET
-    if row.err:  # failures are grouped by its first line, with the variable parts masked
+    if row.err:  # ``error`` is the masked first line of ``err``, by which failures are grouped
         task.err, task.error = row.err, mask_error(first_line(row.err))
     if row.after or row.group:
         task.after, task.group = row.after.split() or UNSET, row.group or UNSET
@@ -94,7 +94,7 @@ def task_document(
 
 
 def add_preview(task: wire.Task, row: TaskRow, max_bytes: int) -> None:
-    """Add the size and the beginning of a value that a read leaves out, and the headers up to ``max_bytes``."""
+    """Add a preview to a task whose value is omitted: the value's size and beginning, and the headers if they fit."""
     headers = headers_of(row.optional)
     if 0 < len(headers) <= max_bytes:
         task.headers = decode_headers(headers)
@@ -120,7 +120,8 @@ async def logs_document(logs: LogsRead) -> task_logs.LogsReply:
     async def page_document(page: LogPage) -> task_logs.LogPage:
         records = await convert_rows(records_of(page), record_document)
         if sum([len(chunk.value) for chunk in page.chunks]) > LARGE_BYTES:
-            await asyncio.sleep(0)  # encoding the reply copies them again
+            # Yield to the event loop, because encoding the reply will copy these large values again.
+            await asyncio.sleep(0)
         return task_logs.LogPage(
             start=page.start, end=page.end, position=page.position, records=records
         )
@@ -188,11 +189,12 @@ def render_modify(index: int, outcome: Outcome) -> wire.ModifyReply:
 
 
 def render_modify_and_claim(index: int, outcomes: Sequence[Outcome]) -> wire.ModifyAndClaimReply:
-    """Return the reply to a modification and a claim. If both have failed alike, raise as :func:`checked`."""
+    """Return the reply to a modification and a claim. Raises ``Refusal`` if both have failed with the same code."""
     modified, claimed = outcomes
     reply = wire.ModifyAndClaimReply()
     if isinstance(claimed, (Refused, NotDone)):
-        # Report it in the status, so that proxies and metrics see a node without a leader.
+        # If both parts have the same error, fail the whole request, so that proxies and metrics can see from the HTTP
+        # status that a node has no leader, for example.
         if isinstance(modified, (Refused, NotDone)) and modified.code == claimed.code:
             raise refusal_of(modified, index)
         reply.claim_error = refusal_of(claimed, index).problem()

@@ -18,13 +18,17 @@ from raftq_cluster.service.checks.names import check_id, check_queue, check_task
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal, over_limit
 
-MAX_CHUNKS: Final = 2_000  # in one modification; each takes the state machine some microseconds
-# Beyond ``max_value_bytes``: what a journal entry has beside its largest result.
+# The most stream chunks in one modification. Each takes the state machine some microseconds.
+MAX_CHUNKS: Final = 2_000
+# A journal entry may exceed ``max_value_bytes`` by this much, so that a result of the maximum size fits beside the
+# entry's other fields.
 ENTRY_MARGIN_BYTES: Final = 2**20
-RESULT_MARGIN_BYTES: Final = 64 * 2**10  # the same for the fields around a job's result
-# Of the fields of a job's header that nodes decode or enumerate: all but ``meta`` and ``progress``.
+# A job's result may exceed ``max_value_bytes`` by this much, for the fields that wrap its value.
+RESULT_MARGIN_BYTES: Final = 64 * 2**10
+# The maximum size of a job's header without ``meta`` and ``progress``. Nodes have to decode the other fields.
 MAX_JOB_HEADER_BYTES: Final = 128 * 2**10
-_MAX_RESULT_NESTING: Final = MAX_PAYLOAD_NESTING + 3  # a payload is at most a field of its error
+# A result wraps a payload in up to three levels, as when the payload is a field of an error.
+_MAX_RESULT_NESTING: Final = MAX_PAYLOAD_NESTING + 3
 
 
 def log_parts_of(document: wire.ModifyRequest, limits: Limits) -> op.More:
@@ -77,7 +81,8 @@ def _post_of(document: wire.Post, path: str) -> op.Post:
         value = _json_of(document.value, f"{path}.value")
         check_payload(value, f"{path}.value")
         try:
-            if len(value) <= MAX_DECODED_BYTES:  # a workflow would drop a number such as 1e999
+            # Refuse a value that the workflow could not decode and would drop, such as the number 1e999.
+            if len(value) <= MAX_DECODED_BYTES:
                 json.decode(value)
         except MsgspecError as error:
             raise Refusal("invalid", str(error), field=f"{path}.value") from None
@@ -109,7 +114,8 @@ def status_of(status: Raw | UnsetType, path: str) -> bytes | None:
 
 def job_header_of(header: Raw, path: str, limits: Limits) -> bytes:
     """Return the ``job_header`` of the part at ``path`` as it is stored. Raises as :func:`log_parts_of`."""
-    # With a value and a result of the largest size, the task must still fit into a message between nodes.
+    # Limit the header so that the task fits into a message between nodes, even with a value and a result of the maximum
+    # size.
     room_bytes = 2 * (MAX_VALUE_BYTES - limits.max_value_bytes) + MAX_ENVELOPE_BYTES
     field = f"{path}.job_header"
     text = _object_of(header, field, min(limits.max_value_bytes, room_bytes))
@@ -122,7 +128,11 @@ def job_header_of(header: Raw, path: str, limits: Limits) -> bytes:
 
 
 def kept_result_of(result: Raw, path: str, limits: Limits) -> bytes:
-    """Return the result of a move into a done queue, which readers rely on. Raises as :func:`log_parts_of`."""
+    """Validate and return the result of a job that moves into a done queue.
+
+    Unlike :func:`result_of`, this refuses an invalid result, because clients will read it. Raises as
+    :func:`log_parts_of`.
+    """
     return _object_of(result, f"{path}.result", limits.max_value_bytes)
 
 
@@ -139,7 +149,8 @@ def _object_of(value: Raw, field: str, max_bytes: int) -> bytes:
 def result_of(result: Raw | UnsetType, limits: Limits) -> bytes:
     """Return the result of a change or delete as JSON, or b"" if it has none.
 
-    A result that is not kept is no reason to refuse the request, whose work has been done. It becomes ``{"omitted": WHY}``.
+    An invalid or oversized result becomes ``{"omitted": WHY}``. The request is not refused, because the job has already
+    done its work, and this result is not kept in a done queue.
     """
     if isinstance(result, UnsetType):
         return b""

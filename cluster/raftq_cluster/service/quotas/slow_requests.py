@@ -34,7 +34,8 @@ class FairScheduler:
     def __init__(self) -> None:
         self._waiting = RoundRobin[str, Callable[[], None]]()
         self._in_progress: Counter[str] = Counter()
-        # Whether the current slot is used. ``_start_next`` is then scheduled.
+        # Whether a slow request has to wait for a later iteration of the event loop. If so, ``_start_next`` is
+        # scheduled.
         self._is_taken = False
 
     def began(self, tenant: str) -> None:
@@ -89,7 +90,8 @@ class FairScheduler:
         try:
             start()
         finally:
-            # After ``start``, so that a coroutine that it wakes calls ``began`` before the next slot is granted.
+            # Schedule the next slot only after ``start``, so that the coroutine that ``start`` wakes can call ``began``
+            # first.
             self._close_slot()
 
 
@@ -114,11 +116,12 @@ class ThreadScheduler:
                 while not result.done():
                     with suppress(asyncio.CancelledError):
                         await wait_any([result])
-                result.exception()  # retrieve it, or asyncio logs it
+                # Retrieve any exception, so that asyncio does not log it as unhandled.
+                result.exception()
                 raise
             return result.result()
 
 
 def _grant(slot: asyncio.Future[None]) -> None:
-    if not slot.done():  # it is done if the caller was cancelled
+    if not slot.done():  # the future is done if its caller was cancelled
         slot.set_result(None)

@@ -3,16 +3,16 @@
 Stored data outlives tokens, and moves between queues under other tokens than the one that inserted it. So it is charged
 to its prefix, the first segment of its queue or namespace. Three rules apply on a node with tokens:
 
-- *Share*: a prefix can use 7/8 of the capacity that the other prefixes leave, as in ``quotas``.
-- *Reserve*: part of the capacity is kept for operators, whose token has all permissions. They have no share either.
+- *Share*: a prefix can use 7/8 of the capacity that the other prefixes leave, as in ``quotas.tenants``.
+- *Reserve*: part of the capacity is kept for operators, whose token has all permissions. No share limits them.
 - *Cap*: the tokens file can set a fixed limit for a prefix, which applies to every client.
 
 Idempotency keys and the receipts of signals take memory too. They belong to tokens, so each token has a share of them,
 and operators a reserve. ``effects`` says what an operation can store.
 
 Memory and disk use differ between nodes, so the state machine cannot know them. This module translates what is free
-into a logical size, and puts that into the operation's header. It omits a limit that is further away than all requests
-that the node can hold, so that a store with room pays nothing.
+into a logical size, and puts that into the operation's header. It omits a limit that even all requests in flight
+together cannot reach, so that the checks cost nothing while the store has plenty of room.
 """
 
 from bisect import bisect_left
@@ -32,7 +32,8 @@ from raftq_cluster.service.checks.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
 HEADROOM_DIVISOR: Final = 4  # work in progress can exceed ``max_stored_bytes`` by up to a quarter
-WARNING_MS: Final = 60_000  # how long the node warns after an operation has met a quota
+# How long the node shows a warning after a quota has refused an operation.
+WARNING_MS: Final = 60_000
 MIN_KEY_BYTES: Final = 256 * 2**20  # memory that idempotency keys may take on any node
 # With more caps than this, an operation carries only those of the prefixes that it writes.
 MAX_CAPS_SENT: Final = 4
@@ -58,7 +59,10 @@ class StorageQuotas:
         }
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning if an operation has recently met a quota. Every token can read it, so it names no prefix."""
+        """Yield a warning if a quota has recently refused an operation.
+
+        The warning names no prefix, because every token can read it.
+        """
         if self._warns_until_ms and self._backend.now_ms() < self._warns_until_ms:
             yield 'a prefix has reached its storage quota; see "Storage quotas" in docs/security.md'
 
@@ -70,7 +74,10 @@ class StorageQuotas:
         return refused
 
     def near_limits(self, load: Load, limits: Limits) -> list[StoreLimit]:
-        """Return the limits on memory, disk and database that the requests in flight could reach, or a prefix's share of them."""
+        """Return the limits on memory, disk and database that the requests in flight could reach.
+
+        With quotas, also return a limit if a prefix could reach its share of it.
+        """
         near, margin = [], limits.max_receiving_bytes
         max_bytes = min(limits.max_stored_bytes, load.max_memory.size_bytes)
         used, reserve = load.memory_bytes, max_bytes // RESERVE_DIVISOR
@@ -82,7 +89,8 @@ class StorageQuotas:
                 _clamp(max_bytes // HEADROOM_DIVISOR), limits_errors=False, reserve=self._reserve(reserve),
                 elsewhere=load.stored_bytes,
             ))  # fmt: skip
-        # The operators' reserve is as large as ``min_disk_free_bytes``. Draining needs half of the space below that.
+        # The operators' disk reserve is as large as ``min_disk_free_bytes``. Work in progress may also use half of that
+        # minimum free space, so that a backlog can drain.
         room, reserve = load.disk_room.size_bytes, limits.min_disk_free_bytes
         if self._is_near(used + load.stored_bytes, room, reserve, margin):
             near.append(StoreLimit(
@@ -106,7 +114,7 @@ class StorageQuotas:
         return _clamp(size_bytes) if self.is_enabled else None
 
     def with_ceilings(self, operation: Any, limits: Sequence[StoreLimit] = ()) -> op.Operation:
-        """Return an operation whose header has the quotas that concern it, and ``limits`` if it can grow the store."""
+        """Add the applicable quotas to an operation's header. If the operation can store data, add ``limits`` too."""
         effects = EFFECTS.get(operation[KIND])
         if effects is None:  # the node's own operations have no quota
             return operation  # type: ignore[no-any-return] # any operation
@@ -119,19 +127,26 @@ class StorageQuotas:
         elif has_key_share:
             ceilings = Ceilings(max_key_bytes)
         else:
-            return operation  # type: ignore[no-any-return] # likewise
+            return operation  # type: ignore[no-any-return] # any operation
         header = header._replace(ceilings=ceilings)
-        return op.replace_header(operation, header)  # type: ignore[no-any-return] # likewise
+        return op.replace_header(operation, header)  # type: ignore[no-any-return] # any operation
 
     def _caps_for(self, operation: op.Operation) -> tuple[list[PrefixCap], list[str] | None]:
-        """Return ``Ceilings.caps`` and ``prefixes``. A task whose insert is still in flight may be in any prefix."""
+        """Return ``Ceilings.caps`` and ``Ceilings.prefixes`` for an operation.
+
+        Return all caps if there are few, or if the operation's prefixes are unknown, as for a task whose insert is
+        still in flight.
+        """
         growth = self._backend.growth(operation) if len(self._caps) > MAX_CAPS_SENT else None
         if growth is None or not growth.is_complete:
             return list(self._caps.values()), None
         return [self._caps[it] for it in growth.by_prefix if it in self._caps], [*growth.by_prefix]
 
     def refusal_now(self, operation: op.Operation) -> Refused | None:
-        """Return the refusal for an operation from :meth:`with_ceilings` if it were applied to this node's state."""
+        """Check an operation from :meth:`with_ceilings` against this node's state.
+
+        Return a refusal if it does not fit.
+        """
         header = op.header_of(operation)
         growth = self._backend.growth(operation)
         return exceeded(growth, Ceilings(*header.ceilings), is_operator=header.is_operator)

@@ -1,7 +1,8 @@
 """Per-tenant quotas on the resources of a node, so that one client does not exhaust them by accident.
 
 The tenant of a connection, a waiting claim and so on is the name of its client's token. A node without tokens cannot
-tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/reference/security.md`` lists the quotas.
+tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/reference/security.md`` lists
+the quotas.
 
 The tenant of an operator, whose token has all permissions, begins with ``UNLIMITED``. Only operators can use the last
 part of a limit, so that they can still reach a node that tenants have exhausted.
@@ -20,10 +21,10 @@ from raftq_cluster.service.quotas.slow_requests import FairScheduler, ThreadSche
 from raftq_cluster.service.refusals import refusal_of
 
 NO_TOKEN: Final = ""  # the tenant of everything on a node without tokens
-RESERVE_DIVISOR: Final = 64  # operators have 1/64 of each limit
+RESERVE_DIVISOR: Final = 64  # 1/64 of each limit is reserved for operators
 MOST: Final = (7, 8)  # 7/8: for resources that normal clients may use heavily
 HALF: Final = (1, 2)  # 1/2: for resources that normal clients use little of
-# The total size of the requests of clients without a token, and that of their responses.
+# The memory limit for all requests of clients without a token. The same limit applies to their responses.
 MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20
 # Slow queries that one tenant can run at the same time. Each can block the event loop for some milliseconds.
 MAX_SLOW_READS: Final = 4
@@ -68,7 +69,8 @@ class Quota:
 
     def has_capacity(self, tenant: str) -> bool:
         """Return whether a tenant is below its limit, or holds nothing (even if no capacity is left)."""
-        held = self._by_tenant.get(tenant) if self.used else None  # skips a needless lookup
+        # Skip the lookup if no tenant holds anything.
+        held = self._by_tenant.get(tenant) if self.used else None
         return not held or held < self.limit_for(tenant)
 
     def acquire(self, tenant: str, amount: int = 1) -> Refused | None:
@@ -194,15 +196,18 @@ class Quotas:
         )
         """For each tenant, the semaphore that limits its slow queries."""
         self.long_journals: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """For each tenant, the lock of the request that has a long journal in memory."""
+        """For each tenant, a lock that lets only one request at a time load a long journal into memory."""
         self.journal_watches: dict[tuple[str, str, str], Any] = {}
-        """By tenant, function and task id, the reader that the senders to a workflow share (``workflows/signals``)."""
+        """The journal readers that are shared by requests that wait for a workflow to handle their signals.
+
+        The keys are ``(tenant, function, task id)``. See ``workflows/signals``.
+        """
         self.read_journals = Lru[tuple[str, str, str], Any](MAX_READ_JOURNAL_BYTES)
-        """By the same keys, how far such readers had got when their last senders left."""
+        """The saved progress of journal readers that have stopped, with the same keys as ``journal_watches``."""
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()
-        """The same for modifications with many parts, and for long batches of the text protocol."""
+        """Like ``read_scheduler``, for modifications with many parts and long batches of the text protocol."""
         self.thread_scheduler = ThreadScheduler()
         """Translates large messages and interprets long journals in threads."""
 

@@ -1,6 +1,7 @@
-"""Decide what a due time or a trigger does to a schedule and to its open runs, which have not ended or failed. Pure.
+"""Decide what happens to a schedule and its open runs when the schedule is due or is triggered. Pure.
 
-The open runs that count are the last one, or without overlap all of them:
+A run is *open* until it has ended or failed. If the schedule allows overlap, only its last run is considered, and
+otherwise all open runs:
 
     if a run                                    then                       a new run is enqueued
     is running, or is a workflow in progress    nothing happens to it      only with overlap
@@ -31,8 +32,9 @@ from raftq_cluster.service.protocol.requests import Builder, as_run, modify_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.schedules.stored import NO_FIELDS, StoredSchedule
 
-MAX_RUNS: Final = 100  # of one schedule that are read
-# A schedule in code is deleted if no worker declares it for this long, because its function may be gone.
+MAX_RUNS: Final = 100  # the most open runs of one schedule that are read
+# A schedule that is defined in code is deleted if no worker declares it for this long, because its function may have
+# been removed.
 UNDECLARED_MS: Final = 7 * DAY_MS
 _CORRECTED: Final = "its schedule has changed"
 
@@ -44,7 +46,7 @@ def is_function(queue: str) -> bool:
 
 
 def task_key(queue: str, key: str) -> str:
-    """Return the key of a schedule's task. It is a hash, because the two together can be longer than a task's key."""
+    """Return the key of a schedule's task. It is a hash, because ``queue`` and ``key`` together can be too long."""
     return blake2b(f"{queue} {key}".encode(), digest_size=16).hexdigest()
 
 
@@ -57,10 +59,12 @@ def advance(
     task: wire.Task, schedule: StoredSchedule, runs: Sequence[wire.Task], run_id: str
 ) -> wire.ModifyRequest:
     """Return the modification for a schedule that was just claimed. It sets the next time, and may insert a run."""
-    _check_target(task, schedule)  # an import can store any value
+    # Validate the stored schedule, because an import can store any value.
+    _check_target(task, schedule)
     document, now_ms = wire.ModifyRequest(), task.modified
     verdicts = [_gives_way(task, schedule, run, document.changes) for run in runs]
-    expires_ms = schedule.expires_ms  # counts from the time of the run
+    # A run's expiry counts from its scheduled time, so subtract how late the run is.
+    expires_ms = schedule.expires_ms
     if expires_ms:
         expires_ms += schedule.last_due_ms(now_ms) - now_ms
     if all(verdicts) and not (schedule.expires_ms and (expires_ms or 0) <= 0):
@@ -75,7 +79,11 @@ def advance(
 def trigger(
     task: wire.Task, schedule: StoredSchedule, runs: Sequence[wire.Task], run_id: str
 ) -> wire.ModifyRequest:
-    """Return the modification for an extra run. Without overlap, it changes the schedule, so that only one run starts."""
+    """Return the modification that enqueues an extra run.
+
+    If the schedule forbids overlap, the modification also changes the schedule's task, so that concurrent triggers
+    conflict and only one run starts.
+    """
     _check_target(task, schedule)
     document = wire.ModifyRequest(inserts=[_run_of(task, schedule, run_id, schedule.expires_ms)])
     if schedule.overlap:
@@ -89,7 +97,10 @@ def trigger(
 def storing(
     document: wire.ModifyRequest, task: wire.Task, schedule: StoredSchedule
 ) -> wire.ModifyRequest:
-    """Add the part that stores a schedule in its task, or deletes one that has ended. A paused one never becomes ready."""
+    """Add a part to ``document`` that stores a schedule in its task, or deletes the task if the schedule has ended.
+
+    The task of a paused schedule never becomes ready.
+    """
     if schedule.due is None and not schedule.paused:
         document.deletes.append(wire.Delete(id=task.id, version=task.version))
     else:
@@ -100,7 +111,10 @@ def storing(
 
 
 def operation_of(service: Builder, document: wire.ModifyRequest, key: str, at_ms: int) -> op.Modify:
-    """Build a modification that may write schedules. A job that it inserts is the run of ``key`` for ``at_ms``."""
+    """Build a modification that is allowed to write schedules.
+
+    If it inserts a job, mark that job as the run of the schedule ``key`` for the time ``at_ms``.
+    """
     modify = modify_of(service, document)
     if modify.inserts and is_function(modify.inserts[0].queue):
         modify = as_run(modify, key, at_ms)
@@ -115,15 +129,17 @@ def _check_target(task: wire.Task, schedule: StoredSchedule) -> None:
 def _gives_way(
     task: wire.Task, schedule: StoredSchedule, run: wire.Task, changes: list[wire.Change]
 ) -> bool:
-    """Return whether an open run allows a new one. Add what happens to it to ``changes``."""
+    """Return whether an open run allows a new run. If the open run must change, append that change to ``changes``."""
     is_workflow = run.kind == "workflow"
-    # A job that is older than the schedule belongs to a deleted one with the same key.
+    # A run is outdated if the schedule's arguments or options have changed since it was enqueued. So is a job that is
+    # older than the schedule, because it belongs to a deleted schedule with the same key.
     is_outdated = (schedule.is_corrected and run.id == schedule.last_job) or (
         run.created < task.created and not is_workflow
     )
     # A workflow that has started is never cancelled, because that would undo its steps.
     is_in_progress = is_workflow and run.claims > 0 and (is_outdated or not run.err)
-    if is_in_progress or run.state in ("running", "cancelled"):  # the latter is still held
+    # An open run that is "cancelled" is still held by its worker.
+    if is_in_progress or run.state in ("running", "cancelled"):
         return schedule.overlap
     change = wire.Change(id=run.id, version=run.version)
     if is_outdated:

@@ -29,10 +29,12 @@ BATCH_SIZE: Final = 100
 LEASE_MS: Final = 5_000
 MAX_RETRY_MS: Final = 30_000
 CLAIMANT: Final = "raftq-scheduler"
-# Schedules per turn of the event loop; a cron expression can take milliseconds.
+# How many schedules are handled in one iteration of the event loop. Evaluating a cron expression can take milliseconds.
 _SLICE_SIZE: Final = 10
-_MAX_BATCH_S: Final = 1.0  # a slower batch has waited for a leader or a database
-# Of work without rest, so that the many schedules of a full hour run at full speed.
+# The most time that one batch counts as work. A slower batch was waiting for a leader or a database.
+_MAX_BATCH_S: Final = 1.0
+# How long the scheduler may work without resting, so that the many schedules that are due on the hour run at full
+# speed.
 _BURST_S: Final = 15.0
 _MAX_ERROR_CHARS: Final = 400
 _HEADER: Final = op.RequestHeader(is_scheduler=True)
@@ -56,7 +58,7 @@ class Scheduler:
     async def run(self) -> None:
         """Run until cancelled, which is safe at any point."""
         loop = asyncio.get_running_loop()
-        excess_s = 0.0  # how much longer it has worked than rested
+        excess_s = 0.0  # how much longer the scheduler has worked than rested
         while True:
             started_s, count = loop.time(), 0
             try:
@@ -79,7 +81,8 @@ class Scheduler:
 
     async def _run_batch(self) -> int:
         """Handle some of the due schedules, and return their number."""
-        with suppress(BackendError):  # an outage or an import; the leases expire
+        # Give up during an outage or an import. Claimed schedules are tried again when their leases expire.
+        with suppress(BackendError):
             if queues := await self._due_queues():
                 claim = op.Claim(op.CLAIM, _HEADER, CLAIMANT, queues, LEASE_MS, BATCH_SIZE, False)
                 _, (claimed,) = await self._service.run([claim])
@@ -99,7 +102,9 @@ class Scheduler:
         status = backend.status()
         if not (status.ready and status.leader == status.node) or self._service.is_full():
             return ()
-        if not queues:  # without waiting claims, nothing else advances the log time
+        if not queues:
+            # Advance the log time, so that due schedules become ready. On an idle node without waiting claims, nothing
+            # else does.
             await self._service.run([op.Tick()])
         return queues or (await backend.read(DueSchedules(), stale=True)).value or ()
 
@@ -113,7 +118,8 @@ class Scheduler:
             if not number % _SLICE_SIZE:
                 await asyncio.sleep(0)
         _, outcomes = await self._service.run(modifications)
-        # After a conflict, a run or the schedule has just changed. That is no error.
+        # Release the schedules whose modifications were refused, to try them again. Record no error for a conflict,
+        # which only means that a run or the schedule has just changed.
         retries = [
             _postponed(row, "" if outcome.code == "dependency" else outcome.detail)
             for row, outcome in zip(rows, outcomes, strict=True)
@@ -123,7 +129,10 @@ class Scheduler:
             await self._service.run(retries)
 
     async def _last_runs(self, rows: tuple[TaskRow, ...]) -> dict[str, TaskRow]:
-        """Return the last runs by id. One read is enough for a batch, and each read takes a turn of the event loop."""
+        """Return the last run of each schedule, by the run's id.
+
+        All are fetched in one read, because each read takes an iteration of the event loop.
+        """
         ids = []
         for row in rows:
             with suppress(*UNREADABLE):
@@ -145,7 +154,7 @@ class Scheduler:
         task, *open_runs = [
             task_document(it, with_value=False, now_ms=now_ms) for it in (row, *found)
         ]
-        # Any task can take the id of a run that is gone.
+        # Ignore an unrelated task that has reused the id of a deleted run.
         open_runs = [it for it in open_runs if it.schedule == schedule.key]
         document = runs.advance(task, schedule, open_runs, self._service.new_id())
         document.claimant = CLAIMANT
@@ -153,7 +162,10 @@ class Scheduler:
 
 
 def _postponed(row: TaskRow, error: str) -> op.Modify:
-    """Return the release of a schedule that stays due. The delay doubles with the time for which it is overdue."""
+    """Return the modification that releases a schedule for another attempt.
+
+    After an error, the delay equals the time for which the schedule is overdue, which gives an exponential backoff.
+    """
     overdue_ms = MAX_RETRY_MS
     with suppress(*UNREADABLE):
         overdue_ms = row.modified - (decode_schedule(row.data).due or 0)

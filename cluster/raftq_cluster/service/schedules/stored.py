@@ -13,7 +13,8 @@ from raftq.wire.documents import DurationMs, TaskKey, TimeMs
 from raftq.wire.schedule_documents import RunHeaders
 from raftq.wire.schedules import Schedule, has_fixed_times, jitter_seed, next_run_ms, utc_offset_ms
 
-# What a value can raise that this node cannot read, such as one with a time zone that only newer nodes know.
+# The exceptions that a stored schedule raises if this node cannot read it, for example because only newer nodes know
+# its time zone.
 UNREADABLE: Final = (ValueError, OverflowError, RecursionError)
 NO_FIELDS: Final = Raw(b"{}")
 
@@ -31,10 +32,12 @@ _TRACE_HEADER: Final = re.compile(
 class StoredSchedule(
     Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """The fields are those of ``ScheduleInfo``. The task has the group, the priority and the error.
+    """A schedule, as it is stored in the value of its task.
+
+    See ``ScheduleInfo`` for the fields. The group, the priority and the error are fields of the task itself.
 
     A node does not read a value with an unknown field, because it would lose the field when it writes the value. An
-    import can store any value, so the fields that runs get have their limits here.
+    import can store any value, so the fields that are copied to runs are validated here.
     """
 
     queue: str
@@ -55,10 +58,12 @@ class StoredSchedule(
     paused: bool = False
     due: TimeMs | None = None
     last_job: str = ""
-    is_corrected: bool = False  # whether a new run would differ from ``last_job``
+    # Whether the arguments, options or headers have changed since ``last_job`` was enqueued.
+    is_corrected: bool = False
     undeclared_since: int | None = None
     previous_due: TimeMs | None = None
-    # The zone's UTC offsets at the two times, by the rules that gave them. Another ``tzdata`` may disagree.
+    # The time zone's UTC offsets that were used to compute ``due`` and ``previous_due``. They are stored because a node
+    # with another ``tzdata`` may compute different offsets.
     due_offset_ms: int = 0
     previous_offset_ms: int = 0
 
@@ -69,7 +74,7 @@ class StoredSchedule(
         return _next_ms(_times_of(self), after_ms, seed, planned_after_ms)
 
     def _moved_previous_ms(self) -> int:
-        """Return the time to which new rules of the zone have moved the previous run, or -1 if they have not."""
+        """Return the time of the previous run under this node's time zone rules, or -1 if they do not change it."""
         if self.previous_due is None:
             return -1
         times = _parsed(_times_of(self))
@@ -77,7 +82,7 @@ class StoredSchedule(
         return self.previous_due + shift_ms if shift_ms and has_fixed_times(times) else -1
 
     def with_due(self, due: int | None) -> Self:
-        """Return a copy with the next run that this node has computed, or without one."""
+        """Return a copy whose next run is at ``due``, with this node's UTC offset for it. None means no next run."""
         offset_ms = 0 if due is None else utc_offset_ms(_parsed(_times_of(self)), due)
         return replace(self, due=due, due_offset_ms=offset_ms)
 
@@ -87,7 +92,11 @@ class StoredSchedule(
         return passed.with_due(passed.next_ms(now_ms))
 
     def last_due_ms(self, now_ms: int) -> int:
-        """Return a recent one of the runs from ``due`` to now. The search doubles its range, to skip long outages."""
+        """Return a recent scheduled time between ``due`` and now, not necessarily the latest.
+
+        The search goes back from now in doubling steps, so that it need not visit every run that a long outage has
+        missed.
+        """
         due_ms, back_ms = self.due or now_ms, 1_000
         while now_ms - back_ms // 2 > due_ms:
             run_ms = self.next_ms(max(due_ms, now_ms - back_ms))
@@ -99,7 +108,10 @@ class StoredSchedule(
     def replacing(
         self, stored: "StoredSchedule", now_ms: int, *, has_new_priority: bool = False
     ) -> Self:
-        """Return a copy with the state of the schedule that it replaces, and its next run even if that is paused."""
+        """Return a copy that takes over the state of ``stored``, the schedule that it replaces.
+
+        The copy has a next run even if it is paused.
+        """
         differs = (
             has_new_priority
             or _run_fields_of(self) != _run_fields_of(stored)
@@ -120,24 +132,27 @@ class StoredSchedule(
         return new.with_due(due)
 
     def due_after(self, stored: "StoredSchedule", now_ms: int) -> int | None:
-        """Return the next run after a replacement. A run that is due stays due, and none is repeated."""
+        """Return the next run when this schedule replaces ``stored``. A due run stays due, and no run is repeated."""
         if stored.due is None:
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):
-            # A clock that was ahead has left ``due`` too late, and perhaps the previous run in the future.
+            # Recompute the time although the rule is unchanged. If the clock was once ahead, the stored ``due`` is too
+            # late, and the previous run may be in the future.
             previous_ms = stored.previous_due or -1
             next_ms = self.next_ms(now_ms, previous_ms if previous_ms <= now_ms else -1)
             return min(stored.due, next_ms or stored.due)
         has_same_jitter = self.jitter_ms == stored.jitter_ms
         before_plan_ms = stored.due - stored.jitter_ms - 1
         if (self.start or 0) <= stored.due <= min(now_ms, now_ms if self.end is None else self.end):
-            # If the new rule has planned the due run too, another jitter could repeat it.
+            # Keep the run that is due, unless the new rule schedules the same run with another jitter, which could make
+            # it run twice.
             planned_ms = replace(self, jitter_ms=0).next_ms(before_plan_ms)
             if has_same_jitter or planned_ms is None or planned_ms > now_ms:
                 return stored.due
         if has_same_jitter:
             return self.next_ms(min(now_ms, stored.due - 1))
-        # The new jitter must apply to the run that is planned next, whatever the old one has done to it or the last.
+        # The jitter has changed. Choose the next run by its time without jitter, so that the change neither skips that
+        # run nor repeats the previous one.
         return self.next_ms(min(now_ms, before_plan_ms), min(now_ms, before_plan_ms))
 
 
@@ -146,14 +161,14 @@ decode_schedule: Final = json.Decoder(StoredSchedule).decode
 
 def _without_trace(headers: dict[str, str]) -> dict[str, str]:
     """Return the headers without the trace context, which differs each time that a program sets a schedule."""
-    # Sentry adds its trace to the baggage, whose other members may name a tenant.
+    # Remove only Sentry's trace from the header ``baggage``. Its other members matter, and may name a tenant.
     members = [it.strip() for it in headers.get("baggage", "").split(",")]
     baggage = ",".join(it for it in members if not it.startswith("sentry-"))
     others = {name: it for name, it in headers.items() if not _TRACE_HEADER.fullmatch(name)}
     return others | {"baggage": baggage}
 
 
-@lru_cache(1_024)  # schedules that are due together mostly have the same times
+@lru_cache(1_024)  # cached because schedules that are due together mostly have the same rule
 def _next_ms(times: _Times, after_ms: int, seed: str, planned_after_ms: int) -> int | None:
     return next_run_ms(_parsed(times), after_ms, seed, planned_after_ms)
 

@@ -1,7 +1,8 @@
 """Carry out the verbs that read, set, pause, resume, trigger and delete schedules.
 
-Each verb checks the client's permissions, and then acts with the node's. It reads the schedule's task, writes it at that
-version, and starts over after a conflict. If the scheduler holds the task, the verb wins, and a run that is due stays due.
+Each verb checks the client's permissions, and then acts with the node's. It reads the schedule's task, writes it at
+that version, and starts over after a conflict. If the scheduler holds the task, the verb wins, and a run that is due
+stays due.
 """
 
 from collections.abc import Awaitable, Callable
@@ -35,12 +36,15 @@ from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
 from raftq_cluster.service.schedules import runs
 from raftq_cluster.service.schedules.stored import UNREADABLE, StoredSchedule, decode_schedule
 
-MAX_ARGUMENT_BYTES: Final = 16 << 10  # they are written again for each run
+# The limit on a schedule's arguments is low because each run writes them again.
+MAX_ARGUMENT_BYTES: Final = 16 << 10
 NEXT_TIMES: Final = 5
 _MAX_TRIES: Final = 20
 _MAX_SKEW_MS: Final = 10_000
-_REFUSED, _UNCHANGED = "refused", "unchanged"  # the ids that probes name
-_ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
+# The ids in probes, which record under an idempotency key why a request has changed nothing; see ``_Access.write``.
+_REFUSED, _UNCHANGED = "refused", "unchanged"
+# Once the values in a reply reach this size, no further page of schedules is read.
+_ENOUGH_BYTES: Final = 2**20
 
 
 class _Access:
@@ -78,7 +82,8 @@ class _Access:
         self.task = next(iter(reply.tasks), None)
         now_ms = (await self._client.read(Time(), stale=True)).value
         modified = self.task.modified if self.task else 0
-        # Another shard's clock may be ahead. Otherwise a much later time comes from a cluster whose clock was wrong.
+        # Use the task's time if it is later than this node's, because another shard's clock may be ahead. Without
+        # shards, ignore a much later time: it was imported from a cluster whose clock was wrong.
         is_imported = not self._client.shards and modified > now_ms + _MAX_SKEW_MS
         self.now_ms = now_ms if is_imported else max(now_ms, modified)
 
@@ -99,10 +104,12 @@ class _Access:
     async def write(
         self, plan: Callable[[], Awaitable[wire.ModifyRequest | None]]
     ) -> Modified | None:
-        """Read, and apply what ``plan`` returns, until there is no conflict. Return None if nothing was applied.
+        """Read the schedule and apply the modification that ``plan`` returns, retrying after conflicts.
 
-        If ``plan`` refuses or has nothing to change, a probe stores that under the idempotency key, or finds the outcome
-        of an earlier attempt. Otherwise a retry could undo a later request.
+        Return None if nothing was applied.
+
+        If ``plan`` refuses or has nothing to change, a probe stores that under the idempotency key, or finds the
+        outcome of an earlier attempt. Otherwise a retry could undo a later request.
         """
         request = self._request
         assert isinstance(request, api.ScheduleRequest)
@@ -133,7 +140,8 @@ class _Access:
                 raise refusal
             if outcome.failed[0].id == _UNCHANGED:
                 return None
-            # The conflict is now the outcome of that idempotency key. A client's retry follows the same chain of keys.
+            # The idempotency key now has this conflict as its stored outcome, so derive a new key for the next attempt.
+            # A client's retry derives the same sequence of keys.
             if used := request.idempotency_key.encode():
                 request = replace(
                     request, idempotency_key=blake2b(used, digest_size=16).hexdigest()
@@ -141,7 +149,10 @@ class _Access:
         return checked(outcome, self.index, Modified)
 
     def _probe(self, id_: str) -> wire.ModifyRequest:
-        """Like ``rules.probe``, but with a doc, whose namespace leads to the schedule's shard and to no other."""
+        """Return a modification that cannot succeed, like ``rules.probe``.
+
+        It depends on a doc instead of a task, so that the doc's namespace routes it to the schedule's shard only.
+        """
         doc = wire.DocDepend(namespace=self.queue, id=id_, version=rules.IMPOSSIBLE_VERSION)
         return wire.ModifyRequest(doc_depends=[doc])
 
@@ -164,7 +175,8 @@ async def set_schedule(
     if client.shards and prefix_of(request.queue) != prefix_of(access.queue):
         detail = f"with shards, a scheduled function needs an app: write /APP{request.queue}"
         raise Refusal("invalid", detail, field="queue")
-    await client.wait_for_slot()  # a cron expression that rarely matches takes milliseconds
+    # Wait for a time slot, because evaluating a cron expression that rarely matches takes milliseconds.
+    await client.wait_for_slot()
     wanted = planned = _requested(request, client.tenant.removeprefix(UNLIMITED))
 
     async def plan() -> wire.ModifyRequest | None:
@@ -175,12 +187,14 @@ async def set_schedule(
             insert.value, insert.at = Raw(json.encode(planned)), planned.due or 0
             insert.group, insert.priority = request.group, request.priority
             return None if planned.due is None else wire.ModifyRequest(inserts=[insert])
-        with suppress(*UNREADABLE):  # then it starts again
+        # If the stored schedule is unreadable, replace it without taking over its state.
+        with suppress(*UNREADABLE):
             planned = wanted.replacing(
                 access.found()[1], access.now_ms, has_new_priority=task.priority != request.priority
             )
         if planned.paused:
-            # An operator's pause outlasts the end of a schedule in code, which a deploy can extend.
+            # Keep a paused schedule that is defined in code even if it has no further run. A deploy can extend it, and
+            # the operator's pause must still apply then.
             stays = bool(planned.due) or request.key == api.IN_CODE
             planned = replace(planned.with_due(None), paused=stays)
         if (task.value, task.priority) == (Raw(json.encode(planned)), request.priority):
@@ -224,7 +238,8 @@ async def pause_or_resume(
 
     async def plan() -> wire.ModifyRequest | None:
         task, schedule = access.found()
-        if schedule.paused == reply.paused:  # a new time would drop a run that is overdue
+        if schedule.paused == reply.paused:
+            # Leave the schedule unchanged, because recomputing its time would drop an overdue run.
             reply.due = schedule.due
             return None
         reply.due = None if reply.paused else schedule.next_ms(access.now_ms)
@@ -282,7 +297,8 @@ async def get_schedule(
         raise Refusal("invalid", "this node cannot read the schedule: set it again, or delete it")
     (info,), (_, schedule) = infos, access.found()
     await client.wait_for_slot()
-    with suppress(*UNREADABLE):  # then the schedule has an error when it is due
+    # If the times cannot be computed, omit them. The scheduler records the error when the schedule is due.
+    with suppress(*UNREADABLE):
         while schedule.due is not None and len(info.next_times) < NEXT_TIMES:
             info.next_times.append(schedule.due)
             schedule = schedule.advanced(max(schedule.due, access.now_ms))
@@ -297,7 +313,8 @@ async def list_schedules(
     """Return a page of schedules. A cursor is ``POSITION:QUEUE``. Raises ``Refusal``."""
     path, (position, _, first) = paths.name_of(request.path), request.cursor.partition(":")
     index, queues = await queues_under(call, client, request.path)
-    beside = schedules_queue(path)  # has the schedules of ``path`` itself, if that is a function
+    # If ``path`` names a function, its schedules are in this queue of its app, which is not below ``path``.
+    beside = schedules_queue(path)
     queues += (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
     names = sorted({it.name for it in queues if it.role == "schedules" and it.name >= first})
     position = position if names[:1] == [first] else FIRST_PAGE
@@ -308,7 +325,7 @@ async def list_schedules(
             break
         listing = wire.TasksRequest(queue=names[0], group=request.group, cursor=position)
         listing.limit = min(request.limit - len(tasks), 100)
-        # The search spares reading the other schedules. It also finds some that do not match.
+        # Use a text search to avoid reading all schedules. Its false positives are filtered out below.
         if request.key is not UNSET or (path and names[0] == beside):
             part = {"queue": path} if request.key is UNSET else {"key": request.key}
             listing.text = json.encode(part).decode()[1:-1][:256]

@@ -1,8 +1,8 @@
 """Start, signal, fork and read workflows for clients that know nothing of how they are stored.
 
-``raftq.wire.journal.entries`` defines the stored form. A start and a signal are each one modification. The other verbs check
-the client's permission on the workflow function, and then work on its queues with the node's own. That work consists of
-other verbs, which makes it the same on each backend and through shards.
+``raftq.wire.journal.entries`` defines the stored form. A start and a signal are each one modification. The other verbs
+check the client's permission on the workflow function, and then work on its queues with the node's own. That work
+consists of other verbs, which makes it the same on each backend and through shards.
 
 Clients write journals, so every reader goes through :meth:`Store.interpret` or ``compute``. They bound the
 input, and keep all but a little work off the event loop.
@@ -58,16 +58,19 @@ from raftq_cluster.service.workflows.timelines import add_timeline
 Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
 """Executes the verb with this name, with values in JSON."""
 
-MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
+MAX_TRIES: Final = 20  # how often a fork is tried if the original workflow keeps changing
 _ID_BYTES: Final = 10
 
-_MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
+# The most unfinished children whose tasks are read for a timeline.
+_MAX_OPEN_CHILDREN: Final = 1_000
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
-# Of a journal. Workers stay below these, also with their reserve for compensations.
+# The most bytes and entries that are read from one journal. The journals that workers write stay below these limits,
+# even with their reserve for compensations.
 MAX_READ_BYTES: Final = 3 * MAX_JOURNAL_BYTES // 2
 MAX_READ_ENTRIES: Final = 3 * MAX_ENTRIES // 2
-_MAX_READ_ITEMS: Final = 500_000  # entries, events and commands
-_RECORD_BYTES: Final = 32  # counted for each record, beside its value
+# The most entries, events and commands that are decoded from one journal.
+_MAX_READ_ITEMS: Final = 500_000
+_RECORD_BYTES: Final = 32  # the overhead that is counted for each record, in addition to its value
 
 T = TypeVar("T")
 
@@ -78,7 +81,7 @@ def size_of(page: LogPage) -> int:
 
 
 class _Texts(Struct):
-    """The undecoded logs of a workflow. Without ``inbox``, the journal was not read to its end."""
+    """The undecoded logs of a workflow. ``inbox`` is None if the journal was not read to its end."""
 
     entries: list[Raw] = []
     inbox: LogPage | None = None
@@ -103,7 +106,7 @@ class Store:
     async def ask(self, verb: str, document: wire.Document, queue: str = "") -> Any:
         """Run a verb. With ``queue``, it sees only the tasks of that queue's function.
 
-        Give the queue of a task that is read again by its id, because another team can use that id in another shard.
+        Pass ``queue`` when you read a known task again by its id, because a task in another shard can have the same id.
         """
         service = self._within(queue) if queue else self._service
         self.index, reply = await self._call(service, verb, document)
@@ -118,7 +121,11 @@ class Store:
             raise refusal_of(forbidden(permission, function))
 
     async def find(self, selection: api.WorkflowSelection, permission: int) -> wire.Task | None:
-        """Return the task of a workflow. Without the permission, an id alone finds nothing."""
+        """Return the task of a workflow, or None.
+
+        If the client lacks ``permission``, a selection that names the function raises ``forbidden``, and a selection by
+        id alone returns None.
+        """
         _check_selection(selection)
         if function := selection.workflow:
             await self.require(permission, function)
@@ -135,7 +142,7 @@ class Store:
         return task if is_selected else None
 
     async def by_id(self, id_: str) -> wire.Task | None:
-        # Unlike a listing by ids, this verb needs only the task's shard.
+        # Use the verb ``task`` instead of ``tasks``, because it needs only the task's own shard to be available.
         task: wire.Task | None = await self._unless_missing("task", wire.TaskRequest(id=id_))
         return task
 
@@ -153,7 +160,10 @@ class Store:
         return waits_of(rows[0]) if rows else None
 
     async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
-        """Modify only within a task's function. Since it was read, the task may have moved, or another have taken its id."""
+        """Apply a modification with permissions for only the queues of a task's function.
+
+        This guards against the task having moved since it was read, or another task having reused its id.
+        """
         await self.ask("modify", document, task.queue)
 
     async def write_run(self, run: wire.Task, document: wire.ModifyRequest) -> None:
@@ -165,14 +175,18 @@ class Store:
     async def interpret(
         self, task: wire.Task, function: Callable[[Logs], T], other_bytes: int = 0
     ) -> T:
-        """Return what a pure function makes of a workflow's logs, and of ``other_bytes`` of data.
+        """Read a workflow's logs, and return ``function(logs)``.
+
+        The function must be pure, because it may run in a thread. ``other_bytes`` is the size of any other data that it
+        decodes.
 
         A tenant has one long journal in memory at a time.
         """
         texts = await self._texts(task, QUICK_BYTES)
         if texts.size_bytes <= QUICK_BYTES:
             return await compute(self.client, other_bytes, partial(function, texts.decoded()))
-        del texts  # many requests may wait
+        # Free the partial journal before waiting for the lock, because many requests may be waiting.
+        del texts
         quotas, tenant = self.client.quotas, self.client.tenant
         with holding(self.client, data_bytes(task)):
             async with quotas.long_journals[tenant]:
@@ -180,13 +194,17 @@ class Store:
                 return await quotas.thread_scheduler.run(tenant, lambda: function(whole.decoded()))
 
     async def _texts(self, task: wire.Task, max_bytes: int) -> _Texts:
-        """Read pages of a journal until they exceed ``max_bytes``. The inbox comes last, so no signal is in both."""
+        """Read pages of a journal until it ends or they exceed ``max_bytes``.
+
+        The inbox is read after the journal, so that a signal that moves into the journal meanwhile does not appear
+        twice.
+        """
         texts, position = _Texts(), 0
         read = partial(self._unless_missing, "logs", queue=task.queue)
         while texts.size_bytes <= max_bytes and len(texts.entries) <= MAX_READ_ENTRIES:
             logs = await read(LogsRequest(id=task.id, journal=position))
             if logs is None or (texts.entries and logs.journal.position != position):
-                break  # it was deleted, or has restarted
+                break  # the workflow was deleted, or has restarted
             texts.entries += [record.value for record in logs.journal.records]
             texts.size_bytes += size_of(logs.journal)
             position = logs.journal.position + len(logs.journal.records)
@@ -226,7 +244,10 @@ def _object(value: object, field: str) -> bytes:
 
 
 def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
-    """Build a modification for a verb. An error names the field without its part."""
+    """Build the operation for a modification.
+
+    Remove a prefix such as ``inserts[0].`` from the field of an error, because the client's request has no such list.
+    """
     try:
         return requests.modify_of(service, modify)
     except Refusal as refusal:
@@ -350,7 +371,7 @@ async def fork(
 
 
 async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -> str:
-    """Return the id of the fork for a request. Insert it as ``id_``, unless an earlier request has."""
+    """Insert the requested fork with the id ``id_``, unless an earlier request has created it. Return the fork's id."""
     old = await store.find(request, permissions.CHANGE)
     if function := (request.workflow or "") if old is None else work_queue_of(old.queue):
         await store.require(permissions.INSERT, function)
@@ -380,7 +401,10 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
 
 
 async def _is_retry(store: Store, function: str, id_: str) -> bool:
-    """Return whether a request by key has made the fork ``id_``. The key then leads to that, or to a later use."""
+    """Return whether an earlier attempt of a request by key has already created the fork ``id_``.
+
+    In that case, the key no longer selects the original, but the fork or a later workflow.
+    """
     earlier = await store.by_id(id_)
     if earlier is None or work_queue_of(earlier.queue) != function:
         return False
@@ -406,7 +430,8 @@ async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
 
 async def _complete(store: Store, id_: str) -> None:
     """Copy the rest of a fork's journal and start the fork, unless it is complete."""
-    task = await store.by_id(id_)  # it may have ended and be deleted before a retry
+    # If this is a retry, the fork may already have ended and been deleted.
+    task = await store.by_id(id_)
     if task is None or (origin := fork_of(task)) is None:
         return
     old = await store.by_id(origin.id)
@@ -461,12 +486,16 @@ async def _one(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsRepl
 
 
 async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None:
-    """Tell the children that run from those that wait in their queues, which the journal cannot."""
+    """Add the current state of each unfinished child to a timeline.
+
+    The journal does not show whether a child is running or still waits in its queue.
+    """
     children = (it for it in workflow.steps if it.state == "open" and _CHILD_ID.fullmatch(it.child))
     if by_id := {it.child: it for it in islice(children, _MAX_OPEN_CHILDREN)}:
         request = wire.TasksRequest(id=list(by_id), limit=len(by_id), omit_values=True)
         for child in (await store.ask("tasks", request)).tasks:
-            if child.parent == workflow.id:  # any client can write a journal
+            # Check the parent, because the ids come from a journal, which any client can forge.
+            if child.parent == workflow.id:
                 step = by_id[child.id]
                 step.child_state = child.state
                 step.began = (child.claimed_at or 0) if step.kind == "job" else 0

@@ -2,7 +2,8 @@
 
 Both sources are sorted by a workflow's *position*, its ``created`` and ``id``, which never changes. A cursor is such a
 position, so it works on every node and shard. The store is read first: a workflow that leaves it meanwhile is in the
-history by then. The store also has the last word, because a workflow that has a record may have been requeued.
+history by then. If both have a workflow, the store wins, because the workflow may have been requeued since it was
+recorded.
 """
 
 from collections.abc import Sequence
@@ -51,10 +52,16 @@ def _reply(workflows: list[WorkflowReport], last: Position | None) -> WorkflowsR
 
 
 def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> WorkflowsReply:
-    """Merge the pages of several sources. The result ends where the first of them stopped, because it may have more."""
+    """Merge the pages of several sources, newest first.
+
+    The result ends at the newest ``next`` cursor of any source, because that source may have unread workflows beyond
+    it.
+    """
     last = max([_parse(page.next) for page in pages if page.next], default=None)
     found = [it for page in pages for it in page.workflows if _position_of(it) >= (last or _END)]
-    found.sort(key=lambda it: (not it.archived, it.modified))  # of duplicates, the last one counts
+    # Of duplicates, the dict below keeps the last. So sort live workflows after archived ones, and then by their last
+    # change.
+    found.sort(key=lambda it: (not it.archived, it.modified))
     unique = sorted({_position_of(it): it for it in found}.items(), reverse=True)
     if len(unique) > request.limit:
         last = unique[request.limit - 1][0]
@@ -68,7 +75,7 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
     function, path = request.workflow or "", paths.name_of(request.path)
     if function and not await client.allows(permissions.READ, function):
         raise refusal_of(forbidden(permissions.READ, function))
-    # The permission on a function includes its dead-letter and done queues.
+    # Read with the node's permissions, because here ``read`` on a function also covers its dead-letter and done queues.
     node = client.with_permissions(permissions.READ, permissions.EVERYWHERE)
     answer = await node.read(queries.WorkflowFunctions())
     index, names = answer.index, [function] if function else answer.value
@@ -94,7 +101,11 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
 
 
 async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
-    """Return a client for the history, which asks no policy agent, with what the agent grants on a function's path."""
+    """Return a service with which to read the history of ``path``.
+
+    The history does not consult a policy agent. So ask about the path here, and give the service the permissions that
+    are granted.
+    """
     if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client
     below = f"{path}/*"

@@ -34,15 +34,21 @@ from raftq_cluster.service.protocol.jobs import ENDED_STATES, arguments_in, fiel
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.status import ended_text, status_text
 
-_FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
-_FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
-_FORKED_FIELDS: Final = (*ARGUMENT_FIELDS, "jobs")  # of the header
+# How long an incomplete fork is delayed while its journal is copied. After that, a worker reports the fork as
+# interrupted.
+_FORK_MS: Final = 60_000
+_FORK_BYTES: Final = 2 * 2**20  # the most bytes of journal entries that one modification copies
+# The fields of the job header that a fork inherits.
+_FORKED_FIELDS: Final = (*ARGUMENT_FIELDS, "jobs")
 
 T = TypeVar("T")
 
 
 def is_decided(task: wire.Task) -> bool:
-    """Return whether a workflow has ended, or is cancelled and about to. A dead letter can still be requeued."""
+    """Return whether a workflow has ended, or is cancelled and about to end.
+
+    A dead-lettered workflow does not count, because it can still be requeued.
+    """
     return is_done_queue(task.queue) or bool(task.cancelled)
 
 
@@ -86,7 +92,7 @@ class Logs(NamedTuple):
 
 
 def fork_of(task: wire.Task) -> ForkOf | None:
-    """Return what a fork is made from, until its journal is complete."""
+    """Return the origin of a fork whose journal is still incomplete; None for any other task."""
     return _decoded(_known_header(task).fork_of, ForkOf)
 
 
@@ -100,7 +106,9 @@ def fork_refusal(task: wire.Task) -> str:
     if (incomplete := fork_of(task)) is not None:
         complete = command_line("raftq fork", incomplete.id)
         return f"{task.id} is an incomplete fork. To complete it: {complete}"
-    if task.parent:  # which waits for it, has used its result, or may have compensated for it
+    if task.parent:
+        # A child cannot be forked, because its parent waits for it, has used its result, or may have compensated for
+        # it.
         instead = command_line("raftq fork", task.parent)
         return f"{task.id} is a child. Fork its workflow instead, once that has ended: {instead}"
     if task.queue == work_queue_of(task.queue):
@@ -109,15 +117,16 @@ def fork_refusal(task: wire.Task) -> str:
                 f"the workflow {task.id} has not ended: cancel it first. If it does not match the deployed code,"
                 f" let a worker find that out, and then fork it: {command_line('raftq task release', task.id)}"
             )
-        if task.state == "running":  # whose code may match
+        if task.state == "running":  # the worker that holds the workflow may have compatible code
             return f"a worker holds the workflow {task.id}: try again"
-    if task.after_needs:  # the links are gone, so its fork would not wait for them
+    if task.after_needs:
+        # The links to its dependencies are gone, so a fork would start without waiting for them.
         return f"{task.id} has ended before its dependencies succeeded: enqueue it again"
     return ""
 
 
 def standing_of(task: wire.Task) -> Standing:
-    """Return the state of a workflow that can be forked, as far as it decides what the fork keeps."""
+    """Classify a workflow that can be forked. The class decides which parts of its journal the fork keeps."""
     if requeue_refusal(task):
         return "ended"
     return "incompatible" if task.reason_code == "incompatible" else "requeueable"
@@ -143,7 +152,8 @@ def fork_step(old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms
 
 def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[JournalEntry], step: int) -> None:
     requeue = command_line("raftq requeue", old.id)
-    if undone := forks.unfinished_undo(entries):  # nothing else would retry it
+    if undone := forks.unfinished_undo(entries):
+        # Refuse the fork, because only a requeue retries an unfinished undo.
         detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
         raise Refusal("invalid", detail)
     is_live = old.queue == work_queue_of(old.queue)
@@ -166,21 +176,25 @@ def _refuse_objection(
 
 
 def would_time_out(entries: Sequence[JournalEntry], now_ms: int) -> bool:
-    """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
+    """Return whether a requeue would be useless, because the workflow or its step would time out at once.
+
+    Timeouts keep running while a workflow is in the dead-letter queue.
+    """
     is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
     return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
 
 
 def is_interrupted(entries: Sequence[JournalEntry]) -> bool:
-    """Return whether a dead letter has no default step, because it has not failed.
+    """Return whether a dead-lettered workflow was interrupted: its journal has steps, but records no failure.
 
-    A fork would lose its unread results of children and cancellation. Broken code would compensate it.
+    Such a workflow has no default step for a fork. A fork would lose the children's results and any cancellation that
+    the workflow has not read yet. And if the code is still broken, the fork would fail and run the compensations.
     """
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
 
 class Fork(NamedTuple):
-    """What a fork is made from, its encoded journal, and the end of the inbox that this covers."""
+    """A planned fork: its origin, its encoded journal, and how far that journal covers the original's inbox."""
 
     origin: ForkOf
     journal: list[bytes]
@@ -188,14 +202,16 @@ class Fork(NamedTuple):
 
 
 def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs) -> Fork:
-    """Return the fork ``id_``, at the :func:`fork_step` for ``origin``. Raises ``invalid``."""
-    if logs.inbox is None:  # its end may have compensations
+    """Plan the fork ``id_`` of ``old``, from the step that :func:`fork_step` selects. Raises ``invalid``."""
+    if logs.inbox is None:
+        # Refuse a partly read journal, because the unread entries may record compensations.
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
     origin = origin._replace(step=fork_step(old, logs.entries, origin.step, now_ms))
     unread = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
     time = logs.entries[-1].time if logs.entries else old.created
     entries = forks.with_inbox(logs.entries, unread, time)
-    # The seed comes from the fork's only original, because its own id can recur.
+    # Derive the seed from the original, which is forked only once. The fork's own id is not unique enough, because it
+    # can be reused.
     seed = run_of(old.id, old.created, 0) + "f"
     journal = forks.forked_journal(entries, origin, seed, id_)
     return Fork(origin, list(map(json.encode, journal)), logs.inbox.end)
@@ -204,7 +220,7 @@ def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs)
 def succession(
     old: wire.Task, fork: Fork, id_: str, limits: Limits, now_ms: int
 ) -> wire.ModifyRequest:
-    """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` with its key.
+    """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` under the same key.
 
     It requires the version of ``old``, so of all forks and requeues of that version only one happens. If it cannot take
     the whole journal, the fork is incomplete: see :func:`fork_parts`.
@@ -223,7 +239,8 @@ def succession(
     is_complete = len(appends) == len(journal)
     is_kept = is_done_queue(old.queue)
     expires_ms = old.at if is_kept else now_ms + (old.keep_ms or DAY_MS)
-    # Whatever ``keep`` says, a retry of the request needs the original, and an incomplete fork its journal.
+    # Keep the original for a minimum time, even if its ``keep`` is shorter. A retry of this request needs the original,
+    # and an incomplete fork needs its journal.
     retire.at = max(expires_ms, now_ms + (WINDOW_MS if is_complete else DAY_MS))
     if not is_decided(old):
         retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
@@ -236,7 +253,7 @@ def succession(
         kind="workflow",
         delay_ms=0 if is_complete else _FORK_MS,
         keep_ms=old.keep_ms,
-        expires_ms=0,  # it continues a workflow that has started
+        expires_ms=0,  # a fork never expires, because it continues a workflow that has started
         key=old.key or "",
         if_key_exists="fail",
         group=old.group or "",
@@ -253,17 +270,20 @@ def _forked_as(id_: str) -> str:
 def fork_parts(
     task: wire.Task, journal: Sequence[bytes], copied: int, limits: Limits
 ) -> Iterator[wire.ModifyRequest]:
-    """Yield the modifications that append the entries from ``copied`` on to an incomplete fork, and then start it."""
+    """Yield the modifications that complete a fork: they append ``journal[copied:]``, and then start the fork."""
     change = wire.Change(
         id=task.id,
         version=task.version,
         queue=work_queue_of(task.queue),
-        job_header=task.job_header,  # without it, this would be a requeue, which is refused
+        # Without a header, the state machine would take this change for a requeue, and refuse it.
+        job_header=task.job_header,
         attempt=0,
         err="",
         force=True,
     )
-    if task.claims:  # a worker has refused it, and only a task without claims takes these appends
+    if task.claims:
+        # A worker has claimed and rejected the incomplete fork. Reset the claim count, because the appends below
+        # require it to be 0.
         yield wire.ModifyRequest(changes=[replace(change, delay_ms=_FORK_MS, reset_claims=True)])
         change.version += 1
     while appends := _appends(task.id, journal, copied, limits):
@@ -276,7 +296,11 @@ def fork_parts(
 
 
 def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> list[wire.Append]:
-    """Return appends for as many entries from ``start`` on as fit beside the other two parts of a fork; at least one."""
+    """Return appends for as many entries from ``start`` on as fit into one modification.
+
+    Leave room for the fork's insert and the change of the original, but return at least one append if any entry
+    remains.
+    """
     appends, size_bytes = list[wire.Append](), 0
     for value in journal[start : start + max(1, limits.max_operations - 2)]:
         size_bytes += len(value)
@@ -309,8 +333,8 @@ def requeue_refusal(task: wire.Task) -> str:
 def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> WorkflowReport:
     """Return the document of a workflow, without its timeline."""
     header, state = _known_header(task), task.state
-    assert state is not UNSET  # the task was read
-    # Only a worker that runs steps has reported since its claim.
+    assert state is not UNSET  # the task comes from a read, which always sets its state
+    # The status of a running workflow dates from before its claim, unless the worker has since reported running steps.
     is_outdated = state == "running" and not (waits and waits.steps)
     return WorkflowReport(
         id=task.id,

@@ -41,9 +41,11 @@ from raftq_cluster.service.workflows.actions import (
 )
 from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, successor_of
 
-_MIN_WAIT_S: Final = 0.01  # a shorter wait only looks at the journal once
+# With less time left than this, a request reads the journal once and does not wait.
+_MIN_WAIT_S: Final = 0.01
 _POLL_MS: Final = 20_000
-_READING_BYTES: Final = 4_000  # the memory of a ``_Reading``, and of each signal that it has seen
+# Estimates of the memory for one ``_Reading``, and for each signal that it has seen.
+_READING_BYTES: Final = 4_000
 _SIGNAL_BYTES: Final = 100
 _DELETED: Final = "the workflow was deleted"
 _UNREADABLE: Final = "the workflow's journal cannot be read"
@@ -59,14 +61,18 @@ class _Delivery(NamedTuple):
     state: api.DeliveryState
     reason: str
     reply: Raw | None = None
-    successor: str = ""  # the fork that may have a signal which this workflow has dropped
+    # The id of the workflow's fork, which may have received a signal that this workflow has dropped.
+    successor: str = ""
     reply_meta: object = None
 
 
 async def send_and_wait(
     call: Call, client: ServiceApi, document: api.SignalWorkflowRequest
 ) -> tuple[int, api.DeliveryReply]:
-    """Run the verb ``signal_workflow`` with a ``wait_ms``. Once the signal is stored, any error is ``outcome_unknown``."""
+    """Run the verb ``signal_workflow`` with a ``wait_ms``.
+
+    Once the signal is stored, any error is ``outcome_unknown``.
+    """
     deadline_s = asyncio.get_running_loop().time() + document.wait_ms / 1_000
     signal_id = document.signal_id or document.idempotency_key or client.new_id()
     request = replace(document, signal_id=signal_id, wait_ms=0)
@@ -104,7 +110,11 @@ async def send_and_wait(
 
 
 class _Sender:
-    """One request that waits. Even if its signal was not accepted, an earlier one with its id may have been consumed."""
+    """One request that waits to learn what became of its signal.
+
+    It checks the journal even if its signal was not accepted, because the workflow may have consumed an earlier signal
+    with the same id.
+    """
 
     def __init__(self, event: Signal, posted: api.DeliveryReply) -> None:
         self.posted = posted
@@ -112,7 +122,8 @@ class _Sender:
         self.outcome: _Delivery | Exception
         self.has_outcome, self.settled = asyncio.Event(), asyncio.get_running_loop().create_future()
         self._identity, self._digest = self.event.identity(), self.event.digest()
-        self._inbox_end: int | None = None  # a position of the inbox that is behind the signal
+        # The end of the inbox at the first read. The signal is somewhere before this position.
+        self._inbox_end: int | None = None
 
     def tell(self, outcome: _Delivery | Exception) -> None:
         if not self.settled.done():
@@ -124,7 +135,7 @@ class _Sender:
     def delivery_in(
         self, task: Task, log: SignalLog, inbox: LogPage, *, can_requeue: bool
     ) -> _Delivery:
-        """Return what a whole journal, and the inbox after it, say about the signal."""
+        """Return the signal's delivery state, given the workflow's whole journal and its inbox."""
         if fork_of(task) is not None and not self.posted.accepted:
             return _Delivery("unknown", _INCOMPLETE)
         first = self._first_copy_in(task, log, inbox, can_requeue=can_requeue)
@@ -161,7 +172,10 @@ class _Sender:
 async def _wait(
     call: Call, client: ServiceApi, sender: _Sender, queue: str, deadline_s: float
 ) -> tuple[int, _Delivery]:
-    """Return a log index and what has become of a signal: as soon as that is final, or at a time of the event loop."""
+    """Wait until a signal's delivery state is final, or until the event loop's time reaches ``deadline_s``.
+
+    Return a log index and that state.
+    """
     store, quotas, id_ = Store(call, client), client.quotas, sender.posted.id
     key = client.tenant, work_queue_of(queue), id_
     if (refused := quotas.watches.acquire(client.tenant)) is not None:
@@ -180,7 +194,8 @@ async def _wait(
         del watch.senders[sender]
         if not watch.senders:
             quotas.journal_watches.pop(key).reader.cancel()
-            del watch.reader  # a cancelled task refers to the watch; see ``process_memory``
+            # Break the reference cycle between the cancelled task and the watch; see ``process_memory``.
+            del watch.reader
             _remember(quotas, key, watch.reading)
     if isinstance(sender.outcome, Exception):
         raise sender.outcome
@@ -191,14 +206,14 @@ class _Reading(NamedTuple):
     """What has been read of a journal."""
 
     log: SignalLog
-    start: int  # of the journal, which changes when the workflow restarts
+    start: int  # the journal's first position, which changes when the workflow restarts
     position: int = 0
     size_bytes: int = 0
-    last_hash: int = 0  # of the entry before ``position``
+    last_hash: int = 0  # the hash of the entry before ``position``
 
 
 def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | None) -> None:
-    """Keep a reading for the next sender, without the replies that it has."""
+    """Cache what has been read of a journal, so that the next sender can resume there. Replies are not kept."""
     if reading is not None and reading.last_hash:
         reading.log.follow([])
         size_bytes = _READING_BYTES + _SIGNAL_BYTES * reading.log.count
@@ -206,7 +221,10 @@ def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | Non
 
 
 class _Watch:
-    """Follows one journal. It reads from the start only for a signal that may be there already, such as a retry."""
+    """Follows one workflow's journal for all senders that wait for it.
+
+    It reads the journal again from the start only if a new sender's signal may already be in it, as for a retry.
+    """
 
     def __init__(self, store: Store, queue: str, id_: str, reading: _Reading | None) -> None:
         self.store, self._queue, self._id = store, queue, id_
@@ -215,17 +233,24 @@ class _Watch:
         self._loop = asyncio.get_running_loop()
         self.reader = self._loop.create_task(self._run())
         self.reading = reading
-        """None while entries are being added to its log, because that can fail or be cancelled halfway."""
+        """What has been read so far.
+
+        None while entries are being added, so that a failure or cancellation leaves no half-updated state.
+        """
         self._is_inherited = reading is not None
 
     async def _ask(self, verb: str, document: Document) -> Any:
-        """Read the workflow that has got the signals, and not another shard's task with its id."""
+        """Run a read verb on the workflow.
+
+        Look in its function's queues first, because a task in another shard can have the same id.
+        """
         try:
             return await self.store.ask(verb, document, self._queue)
         except Refusal as refusal:
             if refusal.code != "task_not_found":
                 raise
-        return await self.store.ask(verb, document)  # a dead-letter queue can have any name
+        # Look in all queues, because the workflow may be in a dead-letter queue with a custom name.
+        return await self.store.ask(verb, document)
 
     async def _run(self) -> None:
         while await self.has_new_senders.wait():
@@ -243,9 +268,12 @@ class _Watch:
                     sender.tell(_Delivery("unknown", reason) if is_deleted or is_forged else error)
 
     async def _follow(self, senders: list[_Sender]) -> None:
-        """Tell these senders the state after each change, until all have a final one or there are new senders."""
+        """Update the senders' delivery states after each change of the workflow.
+
+        Return when all these states are final, or when new senders have arrived.
+        """
         while True:
-            # The task comes first: if it has ended, the journal that is read afterwards is complete.
+            # Read the task before the journal. If the task has ended, the journal is then certain to be complete.
             task = await self._ask("task", TaskRequest(id=self._id))
             reading, inbox = await self._read_to_end(senders)
             can_requeue = task.state == "failed" and not requeue_refusal(task)
@@ -266,24 +294,28 @@ class _Watch:
         finally:
             for each in waits:
                 each.cancel()
-            error = poll.exception() if poll.done() else None  # retrieved even if this is cancelled
+            # Retrieve the poll's exception even if this coroutine is cancelled, so that asyncio does not log it.
+            error = poll.exception() if poll.done() else None
         if isinstance(error, Refusal) and error.code == "too_busy":
-            newest.tell(error)  # the poll needs one of the watches that the senders hold
+            # The senders have used up the quota of waiting requests. Fail the newest sender, to make room for the poll.
+            newest.tell(error)
         elif error is not None:
             raise error
 
     async def _read_to_end(self, senders: list[_Sender]) -> tuple[_Reading, LogPage]:
-        """Read the new entries. Return what is known then, and the bounds of the inbox."""
+        """Read the new entries of the journal. Return the updated reading, and a page with the bounds of the inbox."""
         while True:
             reading = self.reading
-            # An import or a reuse of the id may have replaced the journal since the last watch.
+            # When resuming a cached reading, read its last entry again and compare the hash. An import or a reuse of
+            # the id may have replaced the journal meanwhile.
             overlap = int(self._is_inherited and reading is not None)
             position = reading.position - overlap if reading else 0
             logs: LogsReply = await self._ask("logs", LogsRequest(id=self._id, journal=position))
             page, self.reading, self._is_inherited = logs.journal, None, False
             if reading and overlap and _hash_of(page.records[:1]) != reading.last_hash:
                 continue
-            if reading is None or page.start != reading.start:  # the latter after a restart
+            # Begin a new reading if there is none, or if the workflow has restarted, which moves the journal's start.
+            if reading is None or page.start != reading.start:
                 if page.position != page.start:
                     continue
                 reading = _Reading(SignalLog(only=[it.event for it in senders]), page.start)

@@ -16,8 +16,9 @@ from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.outcomes import TaskRow
 
-MAX_NAMED: Final = 3  # signals or steps in one text
-CANCELLING: Final = "cancelling: "  # begins the status from a cancellation to the workflow's end
+MAX_NAMED: Final = 3  # the most signals or steps that one status text names
+# The prefix of a workflow's status from its cancellation until it ends.
+CANCELLING: Final = "cancelling: "
 
 
 def status_text(task: wire.Task, waits: Waits | None, now_ms: int) -> str:
@@ -81,7 +82,8 @@ def _activities(task: wire.Task, waits: Waits) -> Iterator[str]:
         names = list(dict.fromkeys(map(short_name, waits.steps)))
         why = f" ({first_line(waits.snooze_reason)})" if waits.snooze_reason else ""
         yield f"{verb} step {_listed(names, 'and')}{why}"
-    is_cancelling = waits.phase == "cancelling"  # only work that has begun holds that up
+    # A cancellation waits only for work that has begun, so the text then omits the total number of children.
+    is_cancelling = waits.phase == "cancelling"
     if waits.children_total > 1 and not is_cancelling:
         failed = f", {waits.children_failed} failed" if waits.children_failed else ""
         yield f"{waits.children_done} of {waits.children_total} children done{failed}"
@@ -95,12 +97,16 @@ def _activities(task: wire.Task, waits: Waits) -> Iterator[str]:
 
 
 def _is_failing(task: wire.Task, waits: Waits) -> bool:
-    """A requeue clears the task's error, but leaves its status."""
+    """Return whether a step is failing. Check the task too, because a requeue clears its error but not its status."""
     return task.reason_code == "step_failed" and waits.failing is not None
 
 
 def _is_current(task: wire.Task, waits: Waits) -> bool:
-    """Return False if an inbox message may have ended the wait. Only a worker that runs steps has reported since its claim."""
+    """Return whether a workflow's stored status is up to date.
+
+    It is while the workflow is suspended, or while its worker reports running steps. Otherwise an inbox message may
+    have ended the wait that the status describes.
+    """
     return bool(task.suspended) or (task.state == "running" and bool(waits.steps))
 
 

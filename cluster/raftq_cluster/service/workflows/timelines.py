@@ -10,16 +10,22 @@ from raftq.wire.journal.entries import JournalEntry, Redo, TimelineStep, timelin
 from raftq.wire.workflows import WorkflowReport
 from raftq_cluster.service.workflows.rules import Logs, is_interrupted, would_time_out
 
-MAX_ROWS: Final = 20_000  # of each kind: steps, retries, signals, maps and waits
-MAX_VALUE_BYTES: Final = 4 * 2**20  # of all arguments, results and signals, as JSON
-_SMALL_VALUE_BYTES: Final = 16  # no larger than what would replace it
+# The most rows of each kind in a timeline: steps, retries, signals, maps and waits.
+MAX_ROWS: Final = 20_000
+# The most bytes of JSON for all arguments, results and signals in a timeline.
+MAX_VALUE_BYTES: Final = 4 * 2**20
+# Values up to this size are never omitted, because the placeholder would be about as large.
+_SMALL_VALUE_BYTES: Final = 16
 _OMITTED: Final = "<omitted>"
 
 T = TypeVar("T")
 
 
 def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: int) -> None:
-    """Add the steps and signals, and what a requeue or a fork would do. No value of ``whole_step`` is omitted."""
+    """Add the steps and signals to a workflow's report, and what a requeue or a fork would do.
+
+    The values of the step with the number ``whole_step`` are never omitted, whatever their size.
+    """
     timeline = timeline_of(logs.entries)
     log, inbox = signals.SignalLog(logs.entries), logs.inbox
     workflow.truncated = inbox is None or not timeline.has_all_waits
@@ -41,7 +47,7 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
             step.arguments, step.result = budget.value(step.arguments), budget.value(step.result)
         step.retries = budget.rows(step.retries, retries_left)
         retries_left -= len(step.retries)
-    for map_ in workflow.maps:  # no row refers to a step that was left out
+    for map_ in workflow.maps:  # clear the references to steps that were left out
         map_.slowest = map_.slowest if map_.slowest <= MAX_ROWS else 0
     for wait in workflow.signal_waits:
         wait.timer = wait.timer if wait.timer <= MAX_ROWS else 0
