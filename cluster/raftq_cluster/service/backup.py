@@ -212,7 +212,9 @@ class IncomingFile:
                 # On a node without shards, drop the records about moved prefixes. Otherwise a prefix that had moved to
                 # another shard would stay unavailable.
                 yield [
-                    one for one in _decode_part(frame) if self._shard or one[0] != snapshot.PREFIX
+                    record
+                    for record in _decode_part(frame)
+                    if self._shard or record[0] != snapshot.PREFIX
                 ]
         self._check_complete()
 

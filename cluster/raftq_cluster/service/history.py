@@ -69,8 +69,8 @@ class HistoryView:
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
             # If there are no records below the path, search for it as a single queue, because only such a search can
             # use the index on queues.
-            is_one = name and not (yield from search.has_rows([f"{name}/*"]))
-            narrowed = replace(request, queue=name) if is_one else request
+            is_single_queue = name and not (yield from search.has_rows([f"{name}/*"]))
+            narrowed = replace(request, queue=name) if is_single_queue else request
             page, cursor = yield from search.records(narrowed, readable, now_ms)
             return page, cursor, (yield from search.open_attempts(request, readable, now_ms))
 
@@ -127,8 +127,8 @@ class HistoryView:
         )
         patterns = await self._deletable(request, has_filter=selection != wire.Selection())
         selections = {
-            f"{id_}-{at}" if at else id_: replace(selection, queue=it or UNSET)
-            for at, it in enumerate(patterns)
+            f"{id_}-{at}" if at else id_: replace(selection, queue=pattern or UNSET)
+            for at, pattern in enumerate(patterns)
         }
         delete = partial(self._history.delete, selections, key, self._tenant, self._space)
         return wire.DeleteReply(deleted=await self._run(delete))
@@ -155,7 +155,7 @@ class HistoryView:
         if has_filter or request.path.endswith("*"):
             return patterns
         name = paths.name_of(request.path)
-        below = [it for it in patterns if it != name]
+        below = [pattern for pattern in patterns if pattern != name]
         if name not in patterns or (await self._read(search.has_rows(below), below))[0]:
             raise Refusal(
                 "invalid",
@@ -234,7 +234,7 @@ def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
         result=_embedded(row.result),
         result_omitted=details.result_omitted,
         truncated=details.truncated,
-        attempts=[_attempt(each) for each in rows if each.worker],
+        attempts=[_attempt(attempt) for attempt in rows if attempt.worker],
         parents=details.parents,
         is_workflow=bool(row.is_workflow),
         steps=details.steps if with_steps else [],
@@ -279,10 +279,10 @@ def _gaps(
     """
     gaps = [wire.Gap(since=gap.since, until=gap.until, reason="missed") for gap in coverage.gaps]
     evicted = [
-        it.until
-        for it in coverage.evictions
-        if it.concerns(queue or EVERYWHERE)
-        and (readable is None or any(map(it.concerns, readable)))
+        eviction.until
+        for eviction in coverage.evictions
+        if eviction.concerns(queue or EVERYWHERE)
+        and (readable is None or any(map(eviction.concerns, readable)))
     ]
     if any(evicted):
         gaps.insert(0, wire.Gap(since=0, until=max(evicted), reason="evicted"))

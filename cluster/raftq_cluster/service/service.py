@@ -631,7 +631,7 @@ class Service:
             digest=footer.digest,
             counts=footer.counts,
             shard=shard,
-            skipped_shards=[one for one in header.shards if one != header.shard],
+            skipped_shards=[other for other in header.shards if other != header.shard],
         )
 
     async def abandon_import(self) -> AbandonReply:
@@ -744,7 +744,9 @@ class Service:
                 self._log_refusal(over_quota)
             if len(admitted) < len(checked):
                 answers = iter(outcomes)
-                outcomes = [it if isinstance(it, Refused) else next(answers) for it in checked]
+                outcomes = [
+                    item if isinstance(item, Refused) else next(answers) for item in checked
+                ]
             sink(index, outcomes)
 
         if len(admitted) < len(checked):

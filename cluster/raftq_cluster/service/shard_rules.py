@@ -27,7 +27,9 @@ Merge: TypeAlias = Callable[[Any, Sequence[Any]], Any]
 
 # How fields are merged: those in ``_EARLIEST`` take the minimum, and those in ``_TOTALS`` and ``_SERIES`` are added up.
 _EARLIEST: Final = ("oldest_ready_at", "claimable_since")
-_TOTALS: Final = [it for it in QueuesTotal.__struct_fields__ if it not in (*_EARLIEST, "index")]
+_TOTALS: Final = [
+    name for name in QueuesTotal.__struct_fields__ if name not in (*_EARLIEST, "index")
+]
 _SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
 
 
@@ -165,13 +167,20 @@ def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> Se
         return [int(part) for part in cursor.split("-", 1) if part]
 
     cursor = max((reply.next for reply in replies), key=order)
-    records = [it for reply in replies for it in reply.records if order(it.cursor) >= order(cursor)]
+    records = [
+        record
+        for reply in replies
+        for record in reply.records
+        if order(record.cursor) >= order(cursor)
+    ]
     records.sort(key=lambda record: order(record.cursor), reverse=True)
     if len(records) > request.limit:
         cursor = records[request.limit - 1].cursor
     # Keep all records at the cursor, even beyond the limit. Two shards can each have one, and the next page begins
     # after both.
-    records = [it for it in records if order(it.cursor) >= order(cursor)]
+    records = [record for record in records if order(record.cursor) >= order(cursor)]
     gaps = [gap for reply in replies for gap in reply.gaps]
-    attempts = sorted(chain(*[reply.attempts for reply in replies]), key=lambda it: it.ended)
+    attempts = sorted(
+        chain(*[reply.attempts for reply in replies]), key=lambda attempt: attempt.ended
+    )
     return replace(replies[0], records=records, gaps=gaps, next=cursor, attempts=attempts)

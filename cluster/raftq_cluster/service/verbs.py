@@ -218,8 +218,12 @@ async def _groups(service: ServiceApi, document: groups.GroupsRequest) -> Result
     )
     answer = await service.read(query, stale=document.consistency == "stale")
     retrying = await service.read(query._replace(by_retrying=True), stale=True)
-    found = {it.name: it for it in [*retrying.value, *answer.value]}.values()
-    rows = [it for it in found if it.ready or it.running or it.retrying or it.pause or it.plan]
+    found = {group.name: group for group in [*retrying.value, *answer.value]}.values()
+    rows = [
+        group
+        for group in found
+        if group.ready or group.running or group.retrying or group.pause or group.plan
+    ]
     documents = await group_documents(service, document.queue, rows)
     return answer.index, groups.GroupsReply(groups=groups.top_groups(documents, document.limit))
 
@@ -595,12 +599,12 @@ def _member_change_runner(
 
 
 _CHANGES_OF_MEMBERS: Final[dict[str, Callable[[Any], MemberChange]]] = {
-    "add_member": lambda it: AddMember(it.peer, it.voter),
-    "remove_member": lambda it: RemoveMember(it.id),
-    "ban_member": lambda it: BanMember(it.id, it.undo),
-    "promote_member": lambda it: PromoteMember(it.id),
-    "replace_member": lambda it: ReplaceMember(it.id, it.by),
-    "transfer": lambda it: TransferLeadership(it.to),
+    "add_member": lambda request: AddMember(request.peer, request.voter),
+    "remove_member": lambda request: RemoveMember(request.id),
+    "ban_member": lambda request: BanMember(request.id, request.undo),
+    "promote_member": lambda request: PromoteMember(request.id),
+    "replace_member": lambda request: ReplaceMember(request.id, request.by),
+    "transfer": lambda request: TransferLeadership(request.to),
     "upgrade_cluster": lambda _: RaiseFormat(),
 }
 

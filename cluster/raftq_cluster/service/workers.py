@@ -87,9 +87,9 @@ class Workers:
         wait = Wait(queues, is_busy=is_busy)
         others = [old for old in worker.waits if old.queues != queues or old.is_busy != is_busy]
         worker.waits = [wait, *others[: MAX_CLAIMS - 1]]
-        names = max(_NAMES_PER_WORKER, sum([len(each.queues) for each in worker.waits]))
+        names = max(_NAMES_PER_WORKER, sum([len(known.queues) for known in worker.waits]))
         for evicted in self._known.put((tenant, name), worker, names).values():
-            if any(each.closed_ms is None for each in evicted.waits):
+            if any(old.closed_ms is None for old in evicted.waits):
                 self._incomplete_until_ms = self._now_ms() + WARNING_MS
         return wait
 
@@ -123,13 +123,15 @@ class Workers:
         ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
         # Remove duplicates, because each node also relays the ended workers of all other nodes.
         listed = dict.fromkeys([*self._local_statuses(), *ended])
-        by_end = sorted((it for it in listed if it.ended_at), key=lambda it: it.ended_at)
+        by_end = sorted(
+            (status for status in listed if status.ended_at), key=lambda status: status.ended_at
+        )
         for status in by_end[:-MAX_ENDED]:
             del listed[status]
         sets = dict.fromkeys(status.queues for status in listed)
         totals = zip(sets, accumulate(map(len, sets)), strict=True)
         if dropped := {queues for queues, names in totals if names > MAX_NAMES}:
-            if any(it.queues in dropped and not it.ended_at for it in listed):
+            if any(status.queues in dropped and not status.ended_at for status in listed):
                 self._incomplete_until_ms = self._now_ms() + WARNING_MS
             return [status for status in listed if status.queues not in dropped]
         return list(listed)
@@ -163,17 +165,19 @@ def without_outdated(workers: list[tuple[str, WorkerStatus]]) -> list[tuple[str,
     The most recent observation wins.
     """
     ended: dict[str, WorkerStatus] = {}
-    for _, worker in sorted(workers, key=lambda it: it[1].ended_at):
+    for _, worker in sorted(workers, key=lambda pair: pair[1].ended_at):
         if worker.ended_at and is_process(worker.name):
             ended[worker.name] = worker
     returned = {
-        it.name
-        for _, it in workers
-        if it.name in ended and not it.ended_at and it.last_seen_at >= ended[it.name].ended_at
+        worker.name
+        for _, worker in workers
+        if worker.name in ended
+        and not worker.ended_at
+        and worker.last_seen_at >= ended[worker.name].ended_at
     }
     return [
-        (node, it)
-        for node, it in workers
-        if it.name not in ended
-        or (not it.ended_at if it.name in returned else it is ended[it.name])
+        (node, worker)
+        for node, worker in workers
+        if worker.name not in ended
+        or (not worker.ended_at if worker.name in returned else worker is ended[worker.name])
     ]

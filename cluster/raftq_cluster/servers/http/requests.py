@@ -36,8 +36,12 @@ def require_json(request: web.BaseRequest) -> None:
     content_type = request.headers.get("Content-Type", "")
     if content_type == MEDIA_TYPE:
         return
-    media_type, *parameters = (it.strip() for it in content_type.lower().split(";"))
-    charsets = {it.partition("=")[2].strip(' "') for it in parameters if it.startswith("charset")}
+    media_type, *parameters = (part.strip() for part in content_type.lower().split(";"))
+    charsets = {
+        parameter.partition("=")[2].strip(' "')
+        for parameter in parameters
+        if parameter.startswith("charset")
+    }
     if media_type != MEDIA_TYPE or charsets - {"utf-8", "utf8"}:
         given = f", not {content_type[:100]!a}" if content_type else ""
         raise Refusal("unsupported_media_type", f"Content-Type must be {MEDIA_TYPE}{given}")

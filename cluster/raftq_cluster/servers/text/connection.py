@@ -365,7 +365,7 @@ class Connection(asyncio.Protocol):
         """Return whether the client reads its replies, and is below its limits for requests in flight."""
         return (
             self._is_writable
-            and (not self._large_bytes or all(it[0] == b"ping" for it in self._pending))
+            and (not self._large_bytes or all(request[0] == b"ping" for request in self._pending))
             and self._session.in_flight < self._pacer.max_in_flight
             and self._session.in_flight_bytes < MAX_IN_FLIGHT_BYTES
         )

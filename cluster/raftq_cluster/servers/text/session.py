@@ -239,7 +239,7 @@ class Session:
         self.in_flight_bytes -= size_bytes
         self.has_failed = type(outcomes[-1]) is NotDone
         if claimed_bytes(outcomes) <= LARGE_BYTES or all(
-            claimed_bytes((it,)) <= LARGE_BYTES for it in outcomes
+            claimed_bytes((outcome,)) <= LARGE_BYTES for outcome in outcomes
         ):
             self._deliver(batch.render(index, outcomes))
             return
@@ -272,7 +272,7 @@ class Session:
                 self._start_query(self._render_large(reply_spec, index, outcome), unread)
                 return
             outcome = NO_ROOM
-        self._deliver([render(rid, extra, index, it)] for it in (outcome,))
+        self._deliver([render(rid, extra, index, final_outcome)] for final_outcome in (outcome,))
 
     async def _render_large(
         self, reply_spec: ReplySpec, index: int, outcome: Outcome

@@ -180,7 +180,9 @@ class PolicyService(AuthorizedService):
             results = await asyncio.gather(*map(self._check, operations))
             # Filter the data in the responses with all permissions that the agent has granted for this batch.
             granted = {grant for _, grants in results for grant in grants}
-            self._service_with(tuple(granted)).submit_checked([it for it, _ in results], sink)
+            self._service_with(tuple(granted)).submit_checked(
+                [checked for checked, _ in results], sink
+            )
 
     async def _check(self, operation: Operation) -> tuple[Operation | Refused, Grants]:
         try:
@@ -214,7 +216,9 @@ class PolicyService(AuthorizedService):
             request = _with_moves(sent, rows)
             queues = {id_: row.queue for id_, row in rows.items()}
             possible.update(
-                it for it in _possible_requirements(request, rows) if not it.pattern.endswith("*")
+                requirement
+                for requirement in _possible_requirements(request, rows)
+                if not requirement.pattern.endswith("*")
             )
             requirements.update(
                 requirement
@@ -253,7 +257,7 @@ class PolicyService(AuthorizedService):
             named = [Requirement(SIGNAL, f"{queue}:{name}") for name in of_queue]
             chosen = named
             if len(names) <= MAX_SEPARATE_CHECKS and not queue.endswith("*"):
-                named = [one for one in named if not one.pattern.endswith("*")]
+                named = [needed for needed in named if not needed.pattern.endswith("*")]
                 for chosen in (named, [Requirement(CHANGE, queue)], [Requirement(SIGNAL, queue)]):
                     if chosen and await self._ask_agent(_caller_of(request), chosen):
                         break
@@ -281,7 +285,9 @@ class PolicyService(AuthorizedService):
         # request does not need these extra permissions, so they are no part of the combination that is checked below.
         reads = [requirement._replace(permission=READ) for requirement in missing]
         asked = {*missing, *reads}
-        allowed = [each for each in asked if await self._ask_agent(claimant, [each])]
+        allowed = [
+            requirement for requirement in asked if await self._ask_agent(claimant, [requirement])
+        ]
         combination = [requirement for requirement in missing if requirement in allowed]
         if len(combination) > 1 and not await self._ask_agent(claimant, combination):
             # The agent forbids this combination, so granting the permissions separately would evade its policy.
@@ -292,7 +298,7 @@ class PolicyService(AuthorizedService):
         return [
             grant
             for grant in _grants_of(allowed)
-            if not any(covers([grant], each.permission, each.pattern) for each in refused)
+            if not any(covers([grant], denied.permission, denied.pattern) for denied in refused)
         ]
 
     async def _ask_agent(self, claimant: str, requirements: Sequence[Requirement]) -> bool:
@@ -317,7 +323,9 @@ def _grants_of(requirements: Iterable[Requirement]) -> Grants:
 
 
 def _missing(requirements: Iterable[Requirement], grants: Grants) -> list[Requirement]:
-    return [it for it in requirements if not covers(grants, it.permission, it.pattern)]
+    return [
+        needed for needed in requirements if not covers(grants, needed.permission, needed.pattern)
+    ]
 
 
 def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterator[Requirement]:
@@ -333,7 +341,9 @@ def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterato
         yield from (Requirement(CLAIM, part.namespace, is_namespace=True) for part in parts)
     # With ``read`` or ``claim``, the response may include the contents of the changed tasks and docs.
     for permission in (READ, CLAIM):
-        yield from (Requirement(permission, it.namespace, is_namespace=True) for it in docs.changes)
+        yield from (
+            Requirement(permission, doc.namespace, is_namespace=True) for doc in docs.changes
+        )
         for change in request.changes:
             if change.id in rows:
                 yield Requirement(permission, change.queue or rows[change.id].queue)
@@ -346,8 +356,8 @@ def _with_moves(request: Any, rows: Mapping[str, TaskRow]) -> Any:
     """
     if not isinstance(request, op.Modify):
         return request
-    ends = [it for it in request.changes if is_completion(it) and it.id in rows]
-    moves = [as_move(it, rows[it.id], keep_ms=0) for it in ends]
+    ends = [change for change in request.changes if is_completion(change) and change.id in rows]
+    moves = [as_move(change, rows[change.id], keep_ms=0) for change in ends]
     return request._replace(changes=[*request.changes, *moves])
 
 
@@ -400,7 +410,7 @@ def _tasks_in(request: Any) -> Sequence[str]:
 def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
     if hasattr(request, "header") and (effects := EFFECTS.get(request.kind)):  # an operation
-        yield from (Requirement(*it) for it in effects.needs(request, ()) if it[0] != ADMIN)
+        yield from (Requirement(*need) for need in effects.needs(request, ()) if need[0] != ADMIN)
     match request:
         case op.Modify():
             yield from _modification_requirements(request, queues)

@@ -150,7 +150,7 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_keys=_never,
     ),
     op.CLAIM_DOCS: Effects(
-        needs=lambda claim, _: [(CLAIM, it.namespace, True) for it in claim.sets],
+        needs=lambda claim, _: [(CLAIM, doc_set.namespace, True) for doc_set in claim.sets],
         # A claim that shares the lease of a task needs ``read`` on that task's queue.
         may_need=lambda claim, _: READ if claim.task[0] else 0,
         stores_data=op.can_grow,

@@ -28,10 +28,10 @@ def name_of(path: str | UnsetType) -> str:
 def patterns_of(path: str | UnsetType) -> list[str]:
     """Return the patterns of the queues at and below a path; none without a path. Raises as :func:`name_of`."""
     name = name_of(path)
-    return [it for it in (name, f"{name}/*") if it] if path else []
+    return [pattern for pattern in (name, f"{name}/*") if pattern] if path else []
 
 
 def permitted(patterns: Iterable[str], grants: Grants, permission: int) -> list[str]:
     """Narrow patterns to the queues on which the grants give a permission. The result is sorted."""
     granted = [pattern for pattern, bits in grants if bits & permission]
-    return sorted({narrower(one, other) for one in patterns for other in granted} - {""})
+    return sorted({narrower(pattern, other) for pattern in patterns for other in granted} - {""})

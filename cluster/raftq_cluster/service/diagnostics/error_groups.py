@@ -74,7 +74,9 @@ async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list
             key, place = (failure.queue, start[0]), start[0]
         group = ErrorGroup([], place, long_line(task.err), reason_code)
         groups.setdefault(key, group).failures.append(failure)
-    return sorted(groups.values(), key=lambda group: -max(it.last for it in group.failures))
+    return sorted(
+        groups.values(), key=lambda group: -max(failure.last for failure in group.failures)
+    )
 
 
 def _raising_frame(err: str) -> tuple[str, str]:

@@ -36,7 +36,9 @@ def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     yield from _leader_problems(view)
     found = [*_member_problems(view, now_ms), *_link_problems(view, has_leader=bool(status.leader))]
     yield from found
-    yield from _outage_problems(view, {it.node for it in found if it.kind == "node_lost"})
+    yield from _outage_problems(
+        view, {problem.node for problem in found if problem.kind == "node_lost"}
+    )
     yield from _disk_and_clock_problems(view, now_ms)
     yield from _warning_problems(view)
 
@@ -58,7 +60,8 @@ def _cluster_view(status: Status) -> Status:
     if status.leader != status.node:
         # On a follower, use its current outage, because its own entry in the member list may be older.
         members = tuple(
-            it._replace(outage=status.outage) if it.id == status.node else it for it in members
+            member._replace(outage=status.outage) if member.id == status.node else member
+            for member in members
         )
     return replace(status, leader=status.leader or next(leaders, ""), members=members)
 
@@ -87,13 +90,13 @@ def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
             do=f"check the network between {id_} and {view.leader}, and the logs of both",
             node=id_,
         )
-    for one, other in sorted(sorted(link) for link in broken if view.leader not in link):
+    for first, second in sorted(sorted(link) for link in broken if view.leader not in link):
         yield Problem(
             kind="node_warning",
-            what=f"{one} and {other} cannot reach each other",
+            what=f"{first} and {second} cannot reach each other",
             why="They cannot vote for each other in an election.",
-            do=f"check the network between {one} and {other}, and the logs of both",
-            node=one,
+            do=f"check the network between {first} and {second}, and the logs of both",
+            node=first,
         )
 
 
@@ -194,7 +197,7 @@ def _outage_problems(view: Status, explained: Collection[str]) -> Iterator[Probl
     """
     members = [member for member in view.members if member.outage]
     # If the leader cannot serve, report only the leader, because the followers' outages follow from that.
-    for member in [it for it in members if it.id == view.leader] or members:
+    for member in [other for other in members if other.id == view.leader] or members:
         if view.leader and member.id not in explained and not member.disk_stalled:
             entries = "entry" if member.lag == 1 else "entries"
             lag = f"It is {member.lag:,} log {entries} behind. " if member.lag else ""

@@ -28,7 +28,9 @@ WORKFLOWS_PER_SLOT: Final = 20
 async def explain_cancellations(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
     """For each workflow whose cancellation waits for a worker, add to its status why no worker has claimed it."""
     ready = [
-        it for it in reply.workflows if it.state == "waiting" and it.status.startswith(CANCELLING)
+        workflow
+        for workflow in reply.workflows
+        if workflow.state == "waiting" and workflow.status.startswith(CANCELLING)
     ]
     for count, workflow in enumerate(ready, 1):
         reason = await _ask(call, service, workflow.id)
@@ -50,11 +52,13 @@ async def _ask(call: Call, service: ServiceApi, id_: str) -> Reason:
 async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
     """Add to the statuses and timelines of workflows why the children that they wait for are not running."""
     waiting = [
-        (it, it.waits.children)
-        for it in reply.workflows
-        if it.state in ("suspended", "retrying") and it.waits and it.waits.children
+        (workflow, workflow.waits.children)
+        for workflow in reply.workflows
+        if workflow.state in ("suspended", "retrying")
+        and workflow.waits
+        and workflow.waits.children
     ]
-    if not (waiting or any(it.steps for it in reply.workflows)):
+    if not (waiting or any(workflow.steps for workflow in reply.workflows)):
         return
     now_ms = (await service.read(Time(), stale=True)).value
 
@@ -78,7 +82,7 @@ async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsRepl
 
 
 async def _explain_timeline(explainer: Explainer, workflow: WorkflowReport) -> None:
-    steps = {it.child: it for it in workflow.steps if it.child_state not in ("", "running")}
+    steps = {step.child: step for step in workflow.steps if step.child_state not in ("", "running")}
     for child in await explainer.children(workflow.id, list(steps)):
         reason = await explainer.reason_of(child)
         steps[child.id].reason, steps[child.id].due = reason.text, reason.until

@@ -49,8 +49,11 @@ class Outcomes:
 
         Also return None if no task has expired in the last ``MINUTES`` minutes.
         """
-        if not any(it.expired and it.since > now_ms - MINUTES * MINUTE_MS for it in self._minutes):
+        if not any(
+            minute.expired and minute.since > now_ms - MINUTES * MINUTE_MS
+            for minute in self._minutes
+        ):
             return None
-        expired = sum(it.expired for it in self._minutes)
-        ended = sum(it.ended for it in self._minutes)
+        expired = sum(minute.expired for minute in self._minutes)
+        ended = sum(minute.ended for minute in self._minutes)
         return (expired, ended) if expired >= MIN_EXPIRED and expired > ended else None

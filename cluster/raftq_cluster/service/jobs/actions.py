@@ -301,7 +301,7 @@ class _Action(ABC):
         await self._apply({task.id: task for task in alike.pop(None, ())})
         size = min(BATCH_TASKS, self._client.limits.max_operations)
         for batch in [
-            it[at : at + size] for it in alike.values() for at in range(0, len(it), size)
+            group[at : at + size] for group in alike.values() for at in range(0, len(group), size)
         ]:
             if not await self._apply_one_plan(batch):
                 await self._apply({task.id: task for task in batch})
@@ -315,9 +315,12 @@ class _Action(ABC):
             if isinstance(await self._dry_run(step), Refusal):
                 return False
         else:
-            one = self._operation_of(step, "")
-            changes, deletes = _for_each(one.changes, tasks), _for_each(one.deletes, tasks)
-            operation = one._replace(changes=changes, deletes=deletes)
+            template = self._operation_of(step, "")
+            changes, deletes = (
+                _for_each(template.changes, tasks),
+                _for_each(template.deletes, tasks),
+            )
+            operation = template._replace(changes=changes, deletes=deletes)
             self._index, (outcome,) = await self._client.run([operation])
             if isinstance(outcome, Refused):
                 return False
@@ -446,7 +449,10 @@ class _Cancel(_Action):
             return [(state,)]
         # The second pass lists all active states, including "blocked" again, so that no job escapes by changing its
         # state. A dry run omits "blocked" there, because it would count these jobs twice.
-        return [("blocked",), [it for it in ACTIVE if it != "blocked" or not self._request.dry_run]]
+        return [
+            ("blocked",),
+            [active for active in ACTIVE if active != "blocked" or not self._request.dry_run],
+        ]
 
     def _is_later(self, task: wire.Task, before: int) -> bool:
         if self._request.state == "failed":
@@ -463,8 +469,8 @@ class _Cancel(_Action):
         ancestry, listed = self._ancestry, {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
         # Blocked tasks are cancelled early too; ``_rank`` explains why.
-        first = {it.id: it for it in tasks if it.after and not it.parent}
-        first |= {it.id: it for task in tasks for it in ancestry.ancestors(task)}
+        first = {task.id: task for task in tasks if task.after and not task.parent}
+        first |= {ancestor.id: ancestor for task in tasks for ancestor in ancestry.ancestors(task)}
         levels = defaultdict[int, list[wire.Task]](list)
         for task in first.values():
             if await self._is_selected(task):
@@ -477,12 +483,12 @@ class _Cancel(_Action):
                     ancestry.cancelling.add(id_)
                 if id_ not in listed and (self._request.dry_run or not is_changed):
                     del self._results[id_]  # the page that lists this ancestor reports its result
-        await super()._apply_page([it for it in tasks if it.id not in first], before)
+        await super()._apply_page([task for task in tasks if task.id not in first], before)
 
     async def _is_left_to_parent(self, task: wire.Task) -> bool:
         ancestors, cancelling = self._ancestry.ancestors(task), self._ancestry.cancelling
         is_shielded = len(ancestors) == MAX_DEPTH or any(
-            it.id in self._ancestry.shielded for it in [task, *ancestors][:-1]
+            member.id in self._ancestry.shielded for member in [task, *ancestors][:-1]
         )
         # A dead-lettered child is never shielded from cancellation, because its workflow waits until an operator
         # requeues or cancels the child.
@@ -578,7 +584,9 @@ class _Requeue(_Action):
             with_value = await self._read("tasks", query)
             # Take only the header, and keep the old version, so that the modification fails if the task has changed
             # meanwhile.
-            task = replace(task, job_header=next((it.job_header for it in with_value.tasks), UNSET))
+            task = replace(
+                task, job_header=next((reread.job_header for reread in with_value.tasks), UNSET)
+            )
             if gone := await self._missing_argument(task):
                 why = f"its argument, the job {gone}, is no longer kept. Enqueue both again"
                 return rules.refused(task.id, f"the job {task.id} cannot be requeued: {why}")
@@ -590,7 +598,7 @@ class _Requeue(_Action):
             return ""
         query = wire.TasksRequest(id=ids, limit=api.MAX_IDS, omit_values=True)
         try:
-            found = {it.id for it in (await self._read("tasks", query)).tasks}
+            found = {job.id for job in (await self._read("tasks", query)).tasks}
         except Refusal as refusal:
             # The ids come from the job's producer, and may be malformed. Treat such jobs as missing.
             if refusal.code not in ("invalid", "too_large"):

@@ -33,25 +33,27 @@ class Ancestry:
 
         The tasks that have a parent are read again too, because a listing omits their headers.
         """
-        self._tasks = {it.id: it for it in tasks if it.kind == "workflow" and not it.parent}
-        ids = {it.id for it in tasks if it.parent}
+        self._tasks = {
+            task.id: task for task in tasks if task.kind == "workflow" and not task.parent
+        }
+        ids = {task.id for task in tasks if task.parent}
         for _ in range(MAX_DEPTH + 1):
             if not ids:
                 break
             now_ms = (await reader.read(queries.Time(), stale=True)).value
             query = queries.Tasks("", "", tuple(sorted(ids)), len(ids), omit_values=True)
-            rows = [it for it in (await reader.read(query)).value if not is_done_queue(it.queue)]
-            found = {it.id: task_document(it, with_value=False, now_ms=now_ms) for it in rows}
+            rows = [row for row in (await reader.read(query)).value if not is_done_queue(row.queue)]
+            found = {row.id: task_document(row, with_value=False, now_ms=now_ms) for row in rows}
             self._tasks |= found
-            self.shielded |= {it.id for it in rows if _is_shielded(it)}
-            ids = {it.parent for it in found.values() if it.parent} - self._tasks.keys()
+            self.shielded |= {row.id for row in rows if _is_shielded(row)}
+            ids = {task.parent for task in found.values() if task.parent} - self._tasks.keys()
         workflows = defaultdict[str, list[str]](list)  # by queue
         for task in self._tasks.values():
             if task.kind == "workflow":
                 workflows[task.queue].append(task.id)
         for queue, members in workflows.items():
             statuses = (await reader.read(queries.Statuses(queue, tuple(members)))).value
-            self.cancelling |= {it.id for it in statuses if it.is_cancelling}
+            self.cancelling |= {status.id for status in statuses if status.is_cancelling}
 
     def ancestors(self, task: wire.Task) -> list[wire.Task]:
         """Return a task's parent, the parent's parent and so on, at most ``MAX_DEPTH``."""

@@ -57,7 +57,7 @@ async def _delete_under(
         raise Refusal("invalid", detail, field="path")
     total, position, first = _start(request, (await client.read(queries.Time())).value)
     index, queues = await queues_under(call, client, request.path)
-    for number, name in enumerate([it.name for it in queues if it.name >= first]):
+    for number, name in enumerate([queue.name for queue in queues if queue.name >= first]):
         cursor = f"{total.before}:{position if name == first else FIRST_PAGE}"
         total.next = f"{cursor}:{name}"
         if number == MAX_PAGES or total.count >= BATCH_DELETES:
@@ -103,7 +103,9 @@ async def move_tasks(
 
     def modify_of(rows: Sequence[TaskRow]) -> op.Modify:
         # The error is cleared, because a move with an error counts as a failure.
-        changes = [op.Change(it.id, it.version, request.to, err="", options=options) for it in rows]
+        changes = [
+            op.Change(row.id, row.version, request.to, err="", options=options) for row in rows
+        ]
         return op.Modify(op.MODIFY, (), request.claimant, (), changes)
 
     return await _Action(client, request, modify_of).run(BATCH_MOVES)
@@ -155,7 +157,9 @@ class _Action:
         claimed = len(rows) - len(unclaimed)
         # For schedules, compare the creation time, because each run updates a schedule's ``modified``.
         is_schedules = role_of(page.query.queue) == "schedules"
-        rows = [it for it in unclaimed if (it.created if is_schedules else it.modified) <= before]
+        rows = [
+            row for row in unclaimed if (row.created if is_schedules else row.modified) <= before
+        ]
         count = len(rows)
         if not (self._request.force or is_done_queue(page.query.queue)):
             rows = [row for row in rows if row.kind != WORKFLOW]

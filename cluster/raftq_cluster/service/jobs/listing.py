@@ -155,7 +155,7 @@ class Listing:
             cursor=position,
             limit=limit,
             omit_values=not with_values,
-            **{name: it for name, it in self._filter._asdict().items() if it},
+            **{name: value for name, value in self._filter._asdict().items() if value},
         )
         if isinstance(self._selection, api.JobsRequest):
             request.max_value_bytes = self._selection.max_value_bytes
@@ -218,13 +218,17 @@ async def queues_under(
         raise Refusal("too_large", detail, field="path")
     if path:
         return index, reply.queues
-    return index, [it for it in reply.queues if api.may_be_function(it.function or it.name)]
+    return index, [
+        queue for queue in reply.queues if api.may_be_function(queue.function or queue.name)
+    ]
 
 
 def _queues_at(path: str | UnsetType, *names: str, **fields: Any) -> QueuesRequest:
     patterns = paths.patterns_of(path)
     exact = [*patterns[:-1], *names]
-    return QueuesRequest(exact=exact or UNSET, prefix=[it[:-1] for it in patterns[-1:]], **fields)
+    return QueuesRequest(
+        exact=exact or UNSET, prefix=[pattern[:-1] for pattern in patterns[-1:]], **fields
+    )
 
 
 def _states_in(queue: Queue, *, has_failures: bool) -> States:

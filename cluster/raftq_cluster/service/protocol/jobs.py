@@ -85,7 +85,7 @@ def job_document(task: wire.Task) -> wire.Job:
 def data_bytes(task: wire.Task) -> int:
     """Return the size of a task's value, job header and result."""
     return sum(
-        [len(it or b"") for it in (task.value, task.value_b64, task.job_header, task.result)]
+        [len(data or b"") for data in (task.value, task.value_b64, task.job_header, task.result)]
     )
 
 

@@ -92,7 +92,7 @@ def _outline_type() -> Any:
 
 def _value_bytes(outline: Struct | Raw | None) -> int:
     if isinstance(outline, Struct):
-        return sum([_value_bytes(it) for it in astuple(outline) if it is not None])
+        return sum([_value_bytes(field) for field in astuple(outline) if field is not None])
     return len(outline or b"")
 
 
@@ -100,7 +100,9 @@ def has_large_values(document: ModifyRequest) -> bool:
     """Return whether the values in a modification's inserts and changes exceed ``LARGE_BYTES`` in total."""
     parts: list[Any] = [*document.inserts, *document.changes]
     sizes = [len(part.value or b"") + len(part.job_header or b"") for part in parts]
-    return sum(sizes) + sum([len(it.result or b"") for it in document.changes]) > LARGE_BYTES
+    return (
+        sum(sizes) + sum([len(change.result or b"") for change in document.changes]) > LARGE_BYTES
+    )
 
 
 async def build(

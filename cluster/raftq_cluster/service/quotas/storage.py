@@ -54,7 +54,7 @@ class StorageQuotas:
         """Turn the quotas on, with these caps by prefix."""
         self.is_enabled = True
         self._caps = {
-            prefix: PrefixCap(prefix, *[None if it is None else _clamp(it) for it in cap])
+            prefix: PrefixCap(prefix, *[None if limit is None else _clamp(limit) for limit in cap])
             for prefix, cap in caps.items()
         }
 
@@ -140,7 +140,9 @@ class StorageQuotas:
         growth = self._backend.growth(operation) if len(self._caps) > MAX_CAPS_SENT else None
         if growth is None or not growth.is_complete:
             return list(self._caps.values()), None
-        return [self._caps[it] for it in growth.by_prefix if it in self._caps], [*growth.by_prefix]
+        return [self._caps[prefix] for prefix in growth.by_prefix if prefix in self._caps], [
+            *growth.by_prefix
+        ]
 
     def refusal_now(self, operation: op.Operation) -> Refused | None:
         """Check an operation from :meth:`with_ceilings` against this node's state.

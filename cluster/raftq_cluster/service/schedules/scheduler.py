@@ -152,10 +152,10 @@ class Scheduler:
         if not schedule.overlap:
             found = await self._read(runs.open_runs(schedule))
         task, *open_runs = [
-            task_document(it, with_value=False, now_ms=now_ms) for it in (row, *found)
+            task_document(task_row, with_value=False, now_ms=now_ms) for task_row in (row, *found)
         ]
         # Ignore an unrelated task that has reused the id of a deleted run.
-        open_runs = [it for it in open_runs if it.schedule == schedule.key]
+        open_runs = [run for run in open_runs if run.schedule == schedule.key]
         document = runs.advance(task, schedule, open_runs, self._service.new_id())
         document.claimant = CLAIMANT
         return runs.operation_of(self._service, document, schedule.key, schedule.due or now_ms)

@@ -162,9 +162,9 @@ decode_schedule: Final = json.Decoder(StoredSchedule).decode
 def _without_trace(headers: dict[str, str]) -> dict[str, str]:
     """Return the headers without the trace context, which differs each time that a program sets a schedule."""
     # Remove only Sentry's trace from the header ``baggage``. Its other members matter, and may name a tenant.
-    members = [it.strip() for it in headers.get("baggage", "").split(",")]
-    baggage = ",".join(it for it in members if not it.startswith("sentry-"))
-    others = {name: it for name, it in headers.items() if not _TRACE_HEADER.fullmatch(name)}
+    members = [member.strip() for member in headers.get("baggage", "").split(",")]
+    baggage = ",".join(member for member in members if not member.startswith("sentry-"))
+    others = {name: value for name, value in headers.items() if not _TRACE_HEADER.fullmatch(name)}
     return others | {"baggage": baggage}
 
 

@@ -207,7 +207,7 @@ async def set_schedule(
 
 def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
     """Return the request's schedule, without a next run. The two types use the same names for their fields."""
-    size = sum(len(it) for it in (request.arguments, request.meta) if it is not UNSET)
+    size = sum(len(value) for value in (request.arguments, request.meta) if value is not UNSET)
     size += len(json.encode(request.headers)) if request.headers else 0
     if size > MAX_ARGUMENT_BYTES:
         what = f"the arguments and headers have {size} bytes"
@@ -223,7 +223,7 @@ def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
         # Compact, so that other spacing does not count as new arguments.
         fields[name] = Raw(json.format(fields[name] or b"{}", indent=-1))
     return StoredSchedule(
-        **{name: it for name, it in fields.items() if it is not UNSET}, set_by=set_by
+        **{name: value for name, value in fields.items() if value is not UNSET}, set_by=set_by
     )
 
 
@@ -316,7 +316,9 @@ async def list_schedules(
     # If ``path`` names a function, its schedules are in this queue of its app, which is not below ``path``.
     beside = schedules_queue(path)
     queues += (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
-    names = sorted({it.name for it in queues if it.role == "schedules" and it.name >= first})
+    names = sorted(
+        {queue.name for queue in queues if queue.role == "schedules" and queue.name >= first}
+    )
     position = position if names[:1] == [first] else FIRST_PAGE
     tasks: list[wire.Task] = []
     size_bytes = 0
@@ -331,13 +333,13 @@ async def list_schedules(
             listing.text = json.encode(part).decode()[1:-1][:256]
         index, page = await call(client, "tasks", listing)
         tasks += page.tasks
-        size_bytes += sum(len(it.value or b"") for it in page.tasks)
+        size_bytes += sum(len(task.value or b"") for task in page.tasks)
         position, names = (page.next, names) if page.next else (FIRST_PAGE, names[1:])
     infos = await compute(client, size_bytes, lambda: _infos_of(tasks))
     infos = [
-        it
-        for it in infos
-        if request.key in (UNSET, it.key) and (not path or is_under(it.queue, path))
+        info
+        for info in infos
+        if request.key in (UNSET, info.key) and (not path or is_under(info.queue, path))
     ]
     return index, api.SchedulesReply(
         schedules=infos, next=f"{position}:{names[0]}" if names else UNSET

@@ -490,8 +490,10 @@ async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None
 
     The journal does not show whether a child is running or still waits in its queue.
     """
-    children = (it for it in workflow.steps if it.state == "open" and _CHILD_ID.fullmatch(it.child))
-    if by_id := {it.child: it for it in islice(children, _MAX_OPEN_CHILDREN)}:
+    children = (
+        step for step in workflow.steps if step.state == "open" and _CHILD_ID.fullmatch(step.child)
+    )
+    if by_id := {step.child: step for step in islice(children, _MAX_OPEN_CHILDREN)}:
         request = wire.TasksRequest(id=list(by_id), limit=len(by_id), omit_values=True)
         for child in (await store.ask("tasks", request)).tasks:
             # Check the parent, because the ids come from a journal, which any client can forge.

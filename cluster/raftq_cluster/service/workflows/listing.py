@@ -58,11 +58,16 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
     it.
     """
     last = max([_parse(page.next) for page in pages if page.next], default=None)
-    found = [it for page in pages for it in page.workflows if _position_of(it) >= (last or _END)]
+    found = [
+        workflow
+        for page in pages
+        for workflow in page.workflows
+        if _position_of(workflow) >= (last or _END)
+    ]
     # Of duplicates, the dict below keeps the last. So sort live workflows after archived ones, and then by their last
     # change.
-    found.sort(key=lambda it: (not it.archived, it.modified))
-    unique = sorted({_position_of(it): it for it in found}.items(), reverse=True)
+    found.sort(key=lambda workflow: (not workflow.archived, workflow.modified))
+    unique = sorted({_position_of(workflow): workflow for workflow in found}.items(), reverse=True)
     if len(unique) > request.limit:
         last = unique[request.limit - 1][0]
     reply = _reply([workflow for _, workflow in unique[: request.limit]], last)
@@ -93,7 +98,7 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
         in_store = set(map(_position_of, (await node.read(query, stale=True)).value))
         records = [record for record in records if (record.created, record.id) not in in_store]
-    size_bytes = sum(len(it.value or b"") + len(it.result or b"") for it in records)
+    size_bytes = sum(len(record.value or b"") + len(record.result or b"") for record in records)
     documents = map(archived_document, records)
     archived = _reply(await compute(client, size_bytes, lambda: list(documents)), last)
     archived.gaps = gaps
@@ -150,7 +155,7 @@ async def _stored(
 
     documents = starmap(document_of, rows[: request.limit])
     found = await compute(node, size_bytes, lambda: list(documents))
-    return _reply([it for it in found if not signal or _awaits(it, signal)], last)
+    return _reply([workflow for workflow in found if not signal or _awaits(workflow, signal)], last)
 
 
 def _awaits(workflow: WorkflowReport, signal: str) -> bool:

@@ -207,7 +207,7 @@ def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs)
         # Refuse a partly read journal, because the unread entries may record compensations.
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
     origin = origin._replace(step=fork_step(old, logs.entries, origin.step, now_ms))
-    unread = [signals.event_of(it) for it in logs.inbox.records if it.type == "signal"]
+    unread = [signals.event_of(record) for record in logs.inbox.records if record.type == "signal"]
     time = logs.entries[-1].time if logs.entries else old.created
     entries = forks.with_inbox(logs.entries, unread, time)
     # Derive the seed from the original, which is forked only once. The fork's own id is not unique enough, because it
@@ -289,7 +289,9 @@ def fork_parts(
     while appends := _appends(task.id, journal, copied, limits):
         yield wire.ModifyRequest(appends=appends)
         copied += len(appends)
-    header = {name: it for name, it in fields_of(task.job_header or b"").items() if name != FORK_OF}
+    header = {
+        name: value for name, value in fields_of(task.job_header or b"").items() if name != FORK_OF
+    }
     yield wire.ModifyRequest(
         changes=[replace(change, delay_ms=0, job_header=Raw(json.encode(header)))]
     )

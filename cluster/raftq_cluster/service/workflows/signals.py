@@ -256,7 +256,7 @@ class _Watch:
         while await self.has_new_senders.wait():
             self.has_new_senders.clear()
             senders = list(self.senders)
-            if self.reading and not self.reading.log.follow([it.event for it in senders]):
+            if self.reading and not self.reading.log.follow([sender.event for sender in senders]):
                 self.reading = None
             try:
                 await self._follow(senders)
@@ -279,7 +279,9 @@ class _Watch:
             can_requeue = task.state == "failed" and not requeue_refusal(task)
             for sender in senders:
                 sender.tell(sender.delivery_in(task, reading.log, inbox, can_requeue=can_requeue))
-            senders = [it for it in senders if it in self.senders and not it.settled.done()]
+            senders = [
+                sender for sender in senders if sender in self.senders and not sender.settled.done()
+            ]
             if senders:
                 await self._until_change(reading.position, senders[-1])
             if not senders or self.has_new_senders.is_set():
@@ -292,8 +294,8 @@ class _Watch:
         try:
             await wait_any(waits)
         finally:
-            for each in waits:
-                each.cancel()
+            for wait in waits:
+                wait.cancel()
             # Retrieve the poll's exception even if this coroutine is cancelled, so that asyncio does not log it.
             error = poll.exception() if poll.done() else None
         if isinstance(error, Refusal) and error.code == "too_busy":
@@ -318,7 +320,7 @@ class _Watch:
             if reading is None or page.start != reading.start:
                 if page.position != page.start:
                     continue
-                reading = _Reading(SignalLog(only=[it.event for it in senders]), page.start)
+                reading = _Reading(SignalLog(only=[sender.event for sender in senders]), page.start)
                 overlap = 0
             new = replace(page, records=page.records[overlap:])
             size_bytes = size_of(new)

@@ -91,6 +91,6 @@ def _add_repairs(
                 forks.fork_command(workflow.id), forks.fork_command(workflow.id, workflow.fork_step)
             )
     if workflow.state == "failed" and entries:
-        redone = [it for it in entries[-1].events if isinstance(it, Redo)]
-        unfinished = [it.number for it in steps if it.state == "open" and it.kind == "step"]
-        workflow.repeats = sorted({*unfinished, *(n for it in redone for n in it.numbers)})
+        redone = [event for event in entries[-1].events if isinstance(event, Redo)]
+        unfinished = [step.number for step in steps if step.state == "open" and step.kind == "step"]
+        workflow.repeats = sorted({*unfinished, *(n for redo in redone for n in redo.numbers)})
