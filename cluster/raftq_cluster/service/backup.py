@@ -66,7 +66,8 @@ async def export_file(
     Raises:
         Refusal: ``unavailable``.
     """
-    writer, parts = Writer(), ExportParts()
+    writer = Writer()
+    parts = ExportParts()
     records = backend.export(stale=stale)
     try:
         async for batch in records:
@@ -135,7 +136,8 @@ class IncomingFile:
         self._frames: list[Frame] = []
         self.is_paused = is_paused
         self.replaces = replaces
-        self._shard, self._is_default_shard = shard, is_default_shard
+        self._shard = shard
+        self._is_default_shard = is_default_shard
         self._log_format = log_format
         # ``open`` sets these from the header.
         self.id = ""
@@ -183,7 +185,8 @@ class IncomingFile:
             raise _bad_request("the file has an invalid export id")
         if not 0 <= frame.seq <= MAX_COUNT:
             raise _bad_request(f"the file's last insertion number {frame.seq} is out of range")
-        self.id, self.seq = frame.id, frame.seq
+        self.id = frame.id
+        self.seq = frame.seq
         return frame
 
     async def _next_header(self) -> ExportHeader:

@@ -63,7 +63,8 @@ class HistoryView:
 
     async def search(self, request: wire.SearchRequest) -> wire.SearchReply:
         """Return a page of records."""
-        readable, now_ms = self._readable_of(request), self._backend.now_ms()
+        readable = self._readable_of(request)
+        now_ms = self._backend.now_ms()
         name = paths.name_of(request.path)
 
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
@@ -100,7 +101,8 @@ class HistoryView:
 
     async def statistics(self, request: wire.StatsRequest) -> wire.StatsReply:
         """Return counts and run times by period."""
-        now_ms, period_ms = self._backend.now_ms(), request.hours * HOUR_MS
+        now_ms = self._backend.now_ms()
+        period_ms = request.hours * HOUR_MS
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
         generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)

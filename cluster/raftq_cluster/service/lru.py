@@ -18,7 +18,8 @@ class Lru(Generic[K, V]):
     def put(self, key: K, value: V, weight: int = 1) -> dict[K, V]:
         """Add or replace an entry. Return the evicted entries, which can include this one."""
         self.pop(key)
-        self.entries[key], self._weights[key] = value, weight
+        self.entries[key] = value
+        self._weights[key] = weight
         self._free -= weight
         evicted = {}
         while self._free < 0:

@@ -48,7 +48,9 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
         self.detail += f"; {effect}: repeat the request"
         # Keep the code ``store_full``, because a retry cannot succeed until a limit is raised.
         if CODES[self.code].retryable and self.code != STORE_FULL:
-            self.code, self.retry_after_ms, self.args = "outcome_unknown", None, (self.detail,)
+            self.code = "outcome_unknown"
+            self.retry_after_ms = None
+            self.args = (self.detail,)
 
     @property
     def status(self) -> int:
@@ -82,7 +84,8 @@ def refusal_of(outcome: Refused | NotDone, index: int | None = None) -> Refusal:
     if isinstance(outcome, Refused):
         refusal.failed = outcome.failed
         if outcome.limit_name:
-            refusal.limit_name, refusal.limit = outcome.limit_name, outcome.limit
+            refusal.limit_name = outcome.limit_name
+            refusal.limit = outcome.limit
     return refusal
 
 

@@ -163,9 +163,14 @@ class Service:
     def _use(self, state: ServiceState) -> None:
         """Adopt ``state``, and create shortcuts to those of its attributes that are never replaced."""
         self.shared = state
-        self._backend, self._waiters, self._feed = state.backend, state.waiters, state.feed
-        self.find_task, self.prefixes = state.backend.find_task, state.backend.prefixes
-        self.quotas, self.storage, self.collector = state.quotas, state.storage, state.collector
+        self._backend = state.backend
+        self._waiters = state.waiters
+        self._feed = state.feed
+        self.find_task = state.backend.find_task
+        self.prefixes = state.backend.prefixes
+        self.quotas = state.quotas
+        self.storage = state.storage
+        self.collector = state.collector
         self.new_id: Callable[[], str] = state.new_id
         self.warning_sources = state.warning_sources
         self.crowding_sources = state.crowding_sources
@@ -258,7 +263,8 @@ class Service:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
         load = self._backend.load()
-        full, limits = self._refusal_if_full(load), self.storage.near_limits(load, self.limits)
+        full = self._refusal_if_full(load)
+        limits = self.storage.near_limits(load, self.limits)
         if full is None and not (limits or self.storage.is_enabled or load.log_format < NEWEST):
             self.shared.uploader.submit(operations, sink)
         else:
@@ -432,7 +438,8 @@ class Service:
     def cluster(self) -> Status:
         """Return :meth:`status` with this node's addresses and warnings added."""
         status = self._backend.status()
-        warnings, load = self._own_warnings(), self._backend.load()
+        warnings = self._own_warnings()
+        load = self._backend.load()
         members = tuple(
             member._replace(
                 http=self.shared.http,
@@ -686,7 +693,8 @@ class Service:
 
     def _refusal_if_full(self, load: Load) -> Refused | None:
         """Return the refusal for new tasks if a storage limit of the replicas is reached; None if there is capacity."""
-        limits, lacks = self.limits, self._lacks(load)
+        limits = self.limits
+        lacks = self._lacks(load)
         if not lacks:
             return None
         if lacks == "disk":

@@ -261,7 +261,8 @@ async def _read_listing(
         document.key or "",
         document.max_value_bytes,
     )
-    is_stale, wanted = document.consistency == "stale", listing.filter_of(document, document.text)
+    is_stale = document.consistency == "stale"
+    wanted = listing.filter_of(document, document.text)
     if any(wanted) and (document.id or document.key):
         raise Refusal("invalid", "a filter cannot be combined with id or key", field="id")
     if wanted.text:
@@ -359,7 +360,8 @@ async def _long_poll(
     if not document.wait_ms:
         return await service.read(query, stale=is_stale)
     loop = asyncio.get_running_loop()
-    deadline, is_over = loop.time() + document.wait_ms / 1_000, False
+    deadline = loop.time() + document.wait_ms / 1_000
+    is_over = False
     if isinstance(document, docs.DocsRequest):
         ids = {f"{document.namespace} {id_}" for id_ in document.id or ()}
     else:
@@ -399,7 +401,8 @@ def _has_news(query: queries.Logs, logs: LogsRead | None) -> bool:
 
 async def _logs(service: ServiceApi, document: task_logs.LogsRequest) -> Result:
     check_id(document.id)
-    journal, inbox = none_if_unset(document.journal), none_if_unset(document.inbox)
+    journal = none_if_unset(document.journal)
+    inbox = none_if_unset(document.inbox)
     query = queries.Logs(
         document.id, journal, inbox, MAX_LOG_PAGE_BYTES, none_if_unset(document.stream)
     )
@@ -511,7 +514,8 @@ async def _durations(service: ServiceApi, document: events.DurationsRequest) -> 
 
 
 async def _failures(service: ServiceApi, document: diagnosis.FailuresRequest) -> Result:
-    patterns, group = tuple(paths.patterns_of(document.path)), document.group or ""
+    patterns = tuple(paths.patterns_of(document.path))
+    group = document.group or ""
     query = queries.Failures(patterns, document.limit, retried=document.retried, group=group)
     answer = await service.read(query, stale=document.consistency == "stale")
     items = failure_documents(service, answer.value, retried=document.retried)

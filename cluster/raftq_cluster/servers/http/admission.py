@@ -81,7 +81,8 @@ class Client:
             Refusal: ``too_large``, ``too_busy``, ``request_timeout``, ``unsupported_media_type``
                 (a content encoding).
         """
-        request, buffer = self._request, self._new_body(may_be_large=may_be_large)
+        request = self._request
+        buffer = self._new_body(may_be_large=may_be_large)
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
         if request.content.is_eof():  # the common case: the body arrived with the headers
@@ -99,7 +100,8 @@ class Client:
     async def _receive(self, buffer: RequestBody) -> bytes:
         """Read a body that is still arriving. If it has a ``Content-Length``, reserve its memory in advance."""
         buffer.reserve(self._request.content_length or 0)
-        loop, new_bytes = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        new_bytes = 0
         try:
             async with asyncio.timeout(self._body_timeout_s) as timeout:
                 async for chunk in self._request.content.iter_any():

@@ -124,7 +124,8 @@ class Application:
 
     async def dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
         """Admit and handle a request, and turn every error into a response."""
-        context, connection = self._context, connection_of(request)
+        context = self._context
+        connection = connection_of(request)
         connection.request_started(request.content)
         started_s = time.perf_counter()
         endpoint = self._by_path.get((request.method, request.rel_url.raw_path))
@@ -163,7 +164,8 @@ class Application:
         Raises:
             Refusal: as ``AdmissionControl.admit``; ``forbidden``: a cross-site request to a node without tokens.
         """
-        admission, route = self._admission, endpoint.route
+        admission = self._admission
+        route = endpoint.route
         # Without tokens, nothing else blocks cross-site requests; see ``admission``.
         if admission.is_open and not endpoint.is_dashboard:
             check_fetch_site(request)

@@ -222,7 +222,8 @@ class Connection(web.RequestHandler):
         """Set the deadline by which the peer must have read the response or sent another request."""
         if self.tenant is None:
             self._quotas.anonymous_budget.charge_request()
-        self.state, self._has_responded = IDLE, True
+        self.state = IDLE
+        self._has_responded = True
         self._body = None
         self._unsent_bytes = 0
         self.body_memory.release()

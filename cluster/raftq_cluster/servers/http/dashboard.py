@@ -81,7 +81,8 @@ def _file(body: bytes, extension: str) -> Asset:
 
 def handlers(context: Context) -> list[tuple[str, str, Handler]]:
     """Return the dashboard's routes. A browser that requests ``/`` is redirected to it."""
-    responses, by_path = context.responses, assets()
+    responses = context.responses
+    by_path = assets()
 
     async def send_file(request: web.BaseRequest, _: Client) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX

@@ -150,7 +150,8 @@ class _Stream:
             return self._cursor_event("missed")
         self._cursor = reply.cursor
         if reply.events:
-            self._last_sent_id, self._pings = reply.events[-1].cursor, 0
+            self._last_sent_id = reply.events[-1].cursor
+            self._pings = 0
             return "".join(map(_format_event, reply.events))
         if self._pings >= PINGS_BEFORE_POSITION and self._cursor != self._last_sent_id:
             return self._cursor_event("position")
@@ -158,7 +159,8 @@ class _Stream:
         return ": ping\n"
 
     def _cursor_event(self, name: str) -> str:
-        self._last_sent_id, self._pings = self._cursor, 0
+        self._last_sent_id = self._cursor
+        self._pings = 0
         data = encode({"cursor": self._cursor}).decode()
         return f"event: {name}\nid: {self._cursor}\ndata: {data}\n\n"
 

@@ -50,7 +50,9 @@ class BufferedResponse(web.StreamResponse):
         """Send the head and the body."""
         if self.keep_alive is None:
             self.keep_alive = request.keep_alive
-        version, body, connection = request.version, self._payload, ""
+        version = request.version
+        body = self._payload
+        connection = ""
         # The header ``Connection`` is needed only to depart from the default of the client's HTTP version.
         keeps_alive_by_default = version == HttpVersion11
         if self.keep_alive != keeps_alive_by_default:

@@ -43,8 +43,10 @@ class HttpServer(Server):
         timeouts: Timeouts | None = None,
         dialects: Dialects | None = None,
     ) -> None:
-        service, loop = authenticator.service, asyncio.get_running_loop()
-        timeouts, dialects = timeouts or Timeouts(), dialects or Dialects()
+        service = authenticator.service
+        loop = asyncio.get_running_loop()
+        timeouts = timeouts or Timeouts()
+        dialects = dialects or Dialects()
         limits = ConnectionLimits(
             service.limits.max_connections, timeouts, requires_token=not authenticator.is_open
         )

@@ -153,7 +153,8 @@ class Batch:
         groups = shards.split(self.operations, self.reply_specs, is_one_queue=is_one_queue)
         for operations, reply_specs in groups:
             part = Batch(self.service, self.ending)
-            part.operations, part.reply_specs = operations, reply_specs
+            part.operations = operations
+            part.reply_specs = reply_specs
             yield part
 
     def render(self, index: int, outcomes: Sequence[Outcome]) -> Iterator[list[bytes]]:

@@ -246,8 +246,10 @@ class Connection(asyncio.Protocol):
         if charged_bytes > sizes.LARGE_BYTES:
             # Start a large request alone, and keep the later requests pending until it is answered. It needs several
             # log entries, so they could otherwise overtake it.
-            self._pending[:0], requests = requests[1:], requests[:1]
-            self._large_bytes, charged_bytes = charged_bytes, 0
+            self._pending[:0] = requests[1:]
+            requests = requests[:1]
+            self._large_bytes = charged_bytes
+            charged_bytes = 0
         pacer = self._pacer
         # Reading the CPU clock is costly, so only large requests are timed, and every batch after a long one.
         is_timed = pacer.was_long or charged_bytes >= LARGE_BYTES * len(requests)
@@ -276,7 +278,8 @@ class Connection(asyncio.Protocol):
 
     def _transfer_counts_to_tenant(self) -> None:
         """Move the byte counts of this connection to its current tenant."""
-        quotas, tenant = self._quotas, self.tenant
+        quotas = self._quotas
+        tenant = self.tenant
         self._received.transfer_to(quotas.received_by(tenant), tenant or NO_TOKEN)
         self._unread.transfer_to(quotas.unread_by(tenant), tenant or NO_TOKEN)
 

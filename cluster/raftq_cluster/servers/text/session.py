@@ -168,7 +168,8 @@ class Session:
             and not self.is_paused
             and len(self._running_queries) < MAX_CONCURRENT_QUERIES
         ):
-            query, unread = self._queued_queries.popleft(), self._new_unread()
+            query = self._queued_queries.popleft()
+            unread = self._new_unread()
             task = self._start_query(_run_query(query, unread), unread)
             if query.is_large:
                 self._large_queries[task] = query
@@ -200,7 +201,8 @@ class Session:
         """Send no more replies, and cancel waiting claims and all queries. Small operations still take effect."""
         self._is_abandoned = self._drops_uploads = True
         # Break the reference cycle with the connection, because the garbage collector seldom scans old objects.
-        self._send, self._assign_tenant = _send_nothing, _assign_nothing
+        self._send = _send_nothing
+        self._assign_tenant = _assign_nothing
         for waiting in self._waits:
             waiting.cancel()
         self._waits.clear()

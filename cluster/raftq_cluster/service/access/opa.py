@@ -210,7 +210,8 @@ class PolicyService(AuthorizedService):
             Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
         """
         self.check_token()
-        requirements, possible = set[Requirement](), set[Requirement]()
+        requirements = set[Requirement]()
+        possible = set[Requirement]()
         for sent in map(_unwrap, requests):
             rows = await self._rows_of(_tasks_in(sent))
             request = _with_moves(sent, rows)

@@ -54,7 +54,8 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
 
 
 def _limit_problem(status: Status, limit: _Limit, uses: Sequence[SpaceUse]) -> Problem:
-    is_refusing, node = status.capacity.lacks == limit.resource, limit.node
+    is_refusing = status.capacity.lacks == limit.resource
+    node = limit.node
     problem = Problem(
         kind="node_warning",
         what=f"Tasks take {limit.percent} % of the {limit.resource} limit of {node} ({_size(limit.max_bytes)})",
@@ -85,7 +86,8 @@ def _key_problems(status: Status) -> Iterator[Problem]:
 
 
 def _disk_percent(member: MemberStatus) -> int:
-    used_bytes, room_bytes = member.disk_used_bytes or 0, member.disk_room_bytes or 0
+    used_bytes = member.disk_used_bytes or 0
+    room_bytes = member.disk_room_bytes or 0
     return 100 if member.is_full else 100 * used_bytes // max(1, used_bytes + room_bytes)
 
 
@@ -114,9 +116,11 @@ def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iter
         yield _refusing(problem)
         return
     for member in filling:
-        how_full, effect = f"{_disk_percent(member)} %", "At 100 %, it has no room for new tasks."
+        how_full = f"{_disk_percent(member)} %"
+        effect = "At 100 %, it has no room for new tasks."
         if member.is_full:
-            how_full, effect = "nearly", f"{member.id} falls behind until it has space again."
+            how_full = "nearly"
+            effect = f"{member.id} falls behind until it has space again."
         yield Problem(
             kind="node_warning",
             what=f"The disk of {member.id} is {how_full} full",

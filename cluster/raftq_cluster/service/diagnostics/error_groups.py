@@ -55,7 +55,8 @@ class ErrorGroup(NamedTuple):
 
 def long_line(text: str) -> str:
     """Return the first line of a text. A very long one loses its middle, because the cause is often at the end."""
-    line, half = text.partition("\n")[0], MAX_LINE_CHARS // 2
+    line = text.partition("\n")[0]
+    half = MAX_LINE_CHARS // 2
     return line if len(line) <= MAX_LINE_CHARS else f"{line[:half]}…{line[-half:]}"
 
 
@@ -64,14 +65,16 @@ async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list
     by_id = {failure.examples[0]: failure for failure in failures[:MAX_ERRORS]}
     groups: dict[Hashable, ErrorGroup] = {}
     for task in await tasks_by_id(service, by_id):
-        failure, frame = by_id[task.id], _raising_frame(task.err)
+        failure = by_id[task.id]
+        frame = _raising_frame(task.err)
         key: Hashable = task.id
         if frame[0]:
             key = failure.queue, failure.origin, frame, _type_of(task)
         place = re.split(r"[/\\]", frame[0])[-1] + frame[1]
         reason_code = reason_code_of(task.optional)
         if reason_code == "step_failed" and (start := _step_and_type(task.err)):
-            key, place = (failure.queue, start[0]), start[0]
+            key = (failure.queue, start[0])
+            place = start[0]
         group = ErrorGroup([], place, long_line(task.err), reason_code)
         groups.setdefault(key, group).failures.append(failure)
     return sorted(

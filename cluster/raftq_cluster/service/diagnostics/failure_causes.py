@@ -228,6 +228,7 @@ async def _shared_workers(
 def _worker_traits(event: Event) -> Traits:
     if event.by in {"", op.ANONYMOUS}:
         return ()
-    host, release = host_of(event.by), release_of(event.by)
+    host = host_of(event.by)
+    release = release_of(event.by)
     traits = [Trait("worker", "", event.by), Trait("host", "", host), Trait("release", "", release)]
     return [trait for trait in traits if trait.text]

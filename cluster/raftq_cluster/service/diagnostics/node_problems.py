@@ -213,7 +213,8 @@ def _outage_problems(view: Status, explained: Collection[str]) -> Iterator[Probl
 def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     reachable = [member for member in status.members if member.role != "lost"]
     for member in reachable:
-        id_, offset_ms = member.id, member.clock_offset_ms
+        id_ = member.id
+        offset_ms = member.clock_offset_ms
         since = 0 if member.disk_ms is None else now_ms - member.disk_ms
         if member.disk_stalled:
             yield Problem(

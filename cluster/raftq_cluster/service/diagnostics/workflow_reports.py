@@ -85,4 +85,5 @@ async def _explain_timeline(explainer: Explainer, workflow: WorkflowReport) -> N
     steps = {step.child: step for step in workflow.steps if step.child_state not in ("", "running")}
     for child in await explainer.children(workflow.id, list(steps)):
         reason = await explainer.reason_of(child)
-        steps[child.id].reason, steps[child.id].due = reason.text, reason.until
+        steps[child.id].reason = reason.text
+        steps[child.id].due = reason.until

@@ -56,7 +56,8 @@ class Durations:
         """Add the durations that were tallied for a queue in the second that begins at ``at_ms``."""
         if not (tally.waited_ms or tally.ran_ms):
             return
-        waited, ran = Counter(tally.waited_ms), Counter(tally.ran_ms)
+        waited = Counter(tally.waited_ms)
+        ran = Counter(tally.ran_ms)
         for ms, count in waited.items():
             self._waited[queue].add(ms, count)
         for ms, count in ran.items():

@@ -41,8 +41,12 @@ class FailureRun:
         """Count the attempts that ended in the second ``at``."""
         if retried or dead_lettered:
             if self.is_over(at):
-                self.since, self.done, self.retried, self.dead_lettered = at, 0, 0, 0
-            self.last_failed_at, self.done_in_a_row = at, 0
+                self.since = at
+                self.done = 0
+                self.retried = 0
+                self.dead_lettered = 0
+            self.last_failed_at = at
+            self.done_in_a_row = 0
         else:
             self.done_in_a_row += done
         self.done += done

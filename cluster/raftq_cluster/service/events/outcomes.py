@@ -28,14 +28,16 @@ class Outcomes:
     __slots__ = ("_minutes", "ended_at", "tried_at")
 
     def __init__(self, ended_at: int) -> None:
-        self.ended_at, self.tried_at = ended_at, 0
+        self.ended_at = ended_at
+        self.tried_at = 0
         # Only minutes with an outcome are kept, so that the expiries of an hourly job add up too.
         self._minutes: list[_Minute] = []
 
     def add(self, at: int, tally: QueueTally) -> None:
         """Add the events of the second ``at``."""
         if ended := tally.ended:
-            self.ended_at, self.tried_at = at, 0
+            self.ended_at = at
+            self.tried_at = 0
         elif tally.counts[CLAIMED]:
             self.tried_at = self.tried_at or at
         if ended or tally.expired:

@@ -65,7 +65,8 @@ def _failing_always(name: str, history: QueueHistory, now_ms: int) -> FailingQue
 
 
 def _failing_often(name: str, history: QueueHistory, now_ms: int) -> FailingQueue | None:
-    run, step = history.run, now_ms // STEP_MS
+    run = history.run
+    step = now_ms // STEP_MS
     steps = range(run.since // STEP_MS, step + 1)[-RECENT_STEPS:]
     if run.is_over(now_ms) or len(steps) == 1:  # failures that have just begun may be over soon
         return None

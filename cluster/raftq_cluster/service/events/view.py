@@ -145,7 +145,8 @@ class EventView:
         Raises:
             Refusal: ``events_gone``; ``too_busy``; ``unavailable``: it would have to wait during an outage.
         """
-        event_filter, cursor = filter_of(request), self.start_cursor(request.after)
+        event_filter = filter_of(request)
+        cursor = self.start_cursor(request.after)
         await self._refuse_if_beyond_log(cursor)
         must_miss_nothing = _is_position(request.after)
         poll_s = COUNTS_POLL_S if event_filter.has_kind(COUNTS) else math.inf
@@ -184,7 +185,8 @@ class EventView:
         """Return the events of one task that this node still has."""
         event_filter = filter_of(EventsRequest(id=[id_]))
         events: list[Event] = []
-        cursor, is_end = self._since, False
+        cursor = self._since
+        is_end = False
         while not is_end:
             # The request is interactive, so it does not queue with the readers that are far behind.
             async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
@@ -252,7 +254,8 @@ class EventView:
         window = self._feed.window
         entries, scanned_to = window.after(begin, event_filter.kinds, event_filter.text)
         found: _EventsWithCursors = []
-        decoded_to, decoded_bytes = begin, 0
+        decoded_to = begin
+        decoded_bytes = 0
         for entry in entries:
             if decoded_bytes > SCAN_BYTES:
                 return _Scan(found, decoded_to, is_end=False)

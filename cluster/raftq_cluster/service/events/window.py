@@ -119,15 +119,20 @@ class EventWindow:
         The number of that entry's events is unknown, so a reader with a cursor in the entry may have missed some.
         ``since`` sorts after all these cursors, which makes ``view`` refuse them. The index 0 is that of an empty log.
         """
-        self._entries, self._bytes, self._bytes_by_prefix, self._last_dropped = [], 0, {}, {}
+        self._entries = []
+        self._bytes = 0
+        self._bytes_by_prefix = {}
+        self._last_dropped = {}
         self._floor = (index, _AFTER_ALL_EVENTS if index else 0), now_ms
         self.since, self.since_ms = self._floor
 
     def add(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Append an entry's events, given as plain tuples. The searches rely on ascending indexes and times."""
-        count, by_prefix = 0, self._bytes_by_prefix
+        count = 0
+        by_prefix = self._bytes_by_prefix
         for prefixes, run in _runs_of(events) if self.has_quotas else [(_NO_PREFIXES, events)]:
-            data, kinds = _encode(run), mask_of(set(map(_kind_of, run)))
+            data = _encode(run)
+            kinds = mask_of(set(map(_kind_of, run)))
             count += len(run)
             self._entries.append((index, count, now_ms, kinds, data, prefixes))
             self._bytes += len(data) + ENTRY_BYTES
@@ -167,14 +172,17 @@ class EventWindow:
     def _drop_oldest(self) -> None:
         """Free space by dropping the oldest entries, except those of prefixes that are within their reserved share."""
         target_bytes = self._max_bytes - self._max_bytes // DROPPED_PART
-        by_prefix, dropped = self._bytes_by_prefix, self._last_dropped
+        by_prefix = self._bytes_by_prefix
+        dropped = self._last_dropped
         share = _equal_share(sorted(by_prefix.values()), self._max_bytes // RESERVED_PART)
-        spared, count = [], 0
+        spared = []
+        count = 0
         while self._bytes > target_bytes:
             entry = self._entries[count]
             count += 1
             index, event_count, at, _kinds, data, prefixes = entry
-            owner, cursor = prefixes[0], (index, event_count)
+            owner = prefixes[0]
+            cursor = (index, event_count)
             if by_prefix[owner] <= share and cursor > self._floor[0]:
                 spared.append(entry)
                 continue

@@ -79,7 +79,9 @@ class _Action(ABC):
     """The permission that the verb usually needs on the queue of a task."""
 
     def __init__(self, call: Call, client: ServiceApi, request: Any) -> None:
-        self._call, self._client, self._request = call, client, request
+        self._call = call
+        self._client = client
+        self._request = request
         self._reader = client.with_permissions(permissions.READ, permissions.EVERYWHERE)
         self._index = client.status().index
         self._before: int | None = None if request.before is UNSET else request.before
@@ -129,14 +131,16 @@ class _Action(ABC):
     # --- selection --------------------------------------------------------------------------------
 
     async def _by_name(self) -> api.ActionReply:
-        names, queue = list(dict.fromkeys(self._request.ids or [""])), self._request.queue or ""
+        names = list(dict.fromkeys(self._request.ids or [""]))
+        queue = self._request.queue or ""
         if self._request.key and not await self._allows(permissions.READ | self.permission, queue):
             raise refusal_of(forbidden(self.permission, queue))
         await self._apply(await self._find(names))
         return api.ActionReply(results=[self._results[name] for name in names])
 
     async def _by_filter(self) -> api.ActionReply:
-        request, passes = self._request, self._passes()
+        request = self._request
+        passes = self._passes()
         if request.cursor:
             cursor = Cursor.parse(request.cursor)
         elif self._before is not None:
@@ -152,7 +156,8 @@ class _Action(ABC):
         tasks, following = await listing.page(passes, cursor, PAGE_TASKS)
         self._index = listing.index
         await self._apply_page(tasks, cursor.time)
-        results, next_ = list(self._results.values()), str(following) if following else UNSET
+        results = list(self._results.values())
+        next_ = str(following) if following else UNSET
         return api.ActionReply(results=results, before=cursor.time, next=next_)
 
     async def _read(self, verb: str, document: wire.Document) -> Any:
@@ -165,7 +170,8 @@ class _Action(ABC):
 
         A name maps to None if its task is missing or belongs to another function.
         """
-        request, found = self._request, dict[str, wire.Task | None].fromkeys(names)
+        request = self._request
+        found = dict[str, wire.Task | None].fromkeys(names)
         if request.key:
             query = wire.TasksRequest(queue=request.queue, key=request.key, omit_values=True)
             current, *self._replacements = (await self._read("tasks", query)).tasks or [None]
@@ -236,7 +242,8 @@ class _Action(ABC):
                 size_bytes += sum([len(change.job_header or b"") for change in changes])
                 if size_bytes >= _BATCH_BYTES or len(batch) == _BATCH_STEPS:
                     conflicts += await self._submit(batch, attempt)
-                    batch, size_bytes = [], 0
+                    batch = []
+                    size_bytes = 0
             conflicts += await self._submit(batch, attempt)
             if not conflicts:
                 return
@@ -264,11 +271,13 @@ class _Action(ABC):
         else:
             keys = [self._key_of(step, attempt) if has_keys else "" for step in sent]
             replies = await self._run(list(map(self._operation_of, sent, keys)))
-        conflicts, errors = [], []
+        conflicts = []
+        errors = []
         for step, reply in zip(sent, replies, strict=True):
             id_ = step.plan.result.id
             if isinstance(reply, wire.ModifyReply):
-                after, is_dry = next(iter(reply.changed), None), self._request.dry_run
+                after = next(iter(reply.changed), None)
+                is_dry = self._request.dry_run
                 self._results[step.name] = step.plan.result if is_dry else self._result(step, after)
             elif reply.code == "dependency" and reply.failed[0].part != DEPEND:
                 conflicts.append(step.name)
@@ -316,10 +325,8 @@ class _Action(ABC):
                 return False
         else:
             template = self._operation_of(step, "")
-            changes, deletes = (
-                _for_each(template.changes, tasks),
-                _for_each(template.deletes, tasks),
-            )
+            changes = _for_each(template.changes, tasks)
+            deletes = _for_each(template.deletes, tasks)
             operation = template._replace(changes=changes, deletes=deletes)
             self._index, (outcome,) = await self._client.run([operation])
             if isinstance(outcome, Refused):
@@ -381,7 +388,9 @@ def _for_each(parts: Sequence[Any], tasks: Sequence[wire.Task]) -> list[Any]:
 
 def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:
     """Count the results of a reply by outcome, and keep only the first ``max_results`` of each outcome."""
-    results, reply.results, counts = reply.results, [], reply.counts
+    results = reply.results
+    reply.results = []
+    counts = reply.counts
     for result in results:
         counts[result.outcome] = count = counts.get(result.outcome, 0) + 1
         reply.needs_fork += result.needs_fork
@@ -466,7 +475,8 @@ class _Cancel(_Action):
 
         The ancestors are cancelled from the top down, even if they belong to a later page.
         """
-        ancestry, listed = self._ancestry, {task.id for task in tasks}
+        ancestry = self._ancestry
+        listed = {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
         # Blocked tasks are cancelled early too; ``_rank`` explains why.
         first = {task.id: task for task in tasks if task.after and not task.parent}
@@ -486,7 +496,8 @@ class _Cancel(_Action):
         await super()._apply_page([task for task in tasks if task.id not in first], before)
 
     async def _is_left_to_parent(self, task: wire.Task) -> bool:
-        ancestors, cancelling = self._ancestry.ancestors(task), self._ancestry.cancelling
+        ancestors = self._ancestry.ancestors(task)
+        cancelling = self._ancestry.cancelling
         is_shielded = len(ancestors) == MAX_DEPTH or any(
             member.id in self._ancestry.shielded for member in [task, *ancestors][:-1]
         )

@@ -122,12 +122,15 @@ class _Action:
     ) -> None:
         check_queue(request.queue or "", "queue")
         check_claimant(request.claimant)
-        self._client, self._request, self._modify_of = client, request, modify_of
+        self._client = client
+        self._request = request
+        self._modify_of = modify_of
         self._filter = filter_of(request)
         self._index = 0
 
     async def run(self, batch_tasks: int) -> tuple[int, api.BulkReply]:
-        request, limit = self._request, min(batch_tasks, self._client.limits.max_operations)
+        request = self._request
+        limit = min(batch_tasks, self._client.limits.max_operations)
         now_ms: int = (await self._client.read(queries.Time())).value
         reply, position, _ = _start(request, now_ms)
         query = queries.Tasks(request.queue or "", "", (), limit, True)
@@ -152,7 +155,9 @@ class _Action:
         """Change the tasks of one page, and count them in ``reply``. Return the position of the next page, or ""."""
         # A stale read is enough, because this node caught up with the leader when ``run`` read the time.
         answer = await self._client.read(page, stale=True)
-        self._index, (rows, position), before = answer.index, answer.value, reply.before
+        self._index = answer.index
+        rows, position = answer.value
+        before = reply.before
         unclaimed = [row for row in rows if not (row.at > now_ms and has_holder(row))]
         claimed = len(rows) - len(unclaimed)
         # For schedules, compare the creation time, because each run updates a schedule's ``modified``.

@@ -102,7 +102,9 @@ class Listing:
         text: str | UnsetType = UNSET,
     ) -> None:
         self._filter = filter_of(selection, text)
-        self._call, self._client, self._selection = call, client, selection
+        self._call = call
+        self._client = client
+        self._selection = selection
         self.index = client.status().index
 
     async def _ask(self, verb: str, document: wire.Document) -> Any:
@@ -193,7 +195,8 @@ class Listing:
         return sorted([scan for scans in await convert_rows(queues, scans_of) for scan in scans])
 
     async def _queues(self) -> list[Queue]:
-        name, path = self._selection.queue, self._selection.path
+        name = self._selection.queue
+        path = self._selection.path
         if name and path:
             raise Refusal("invalid", "at most one of queue and path can be given", field="path")
         if name:
@@ -287,8 +290,11 @@ async def job_counts(
         elif queue.role == "dead_letter":
             counts.failed += queue.tasks
         else:
-            counts.queue, counts.waiting, counts.running = queue, queue.ready, queue.claimed
-            counts.retrying, counts.blocked = queue.retrying, queue.blocked
+            counts.queue = queue
+            counts.waiting = queue.ready
+            counts.running = queue.claimed
+            counts.retrying = queue.retrying
+            counts.blocked = queue.blocked
             counts.suspended = queue.suspended
             counts.scheduled = queue.delayed - queue.retrying - queue.blocked - queue.suspended
 

@@ -40,7 +40,8 @@ async def rerun(
             raise
         # This may be the retry of a request that has succeeded. Send a probe to look up its stored outcome before
         # raising the error.
-        refusal, document = error, rules.probe(request.id)
+        refusal = error
+        document = rules.probe(request.id)
     document.claimant = request.claimant
     if request.dry_run:
         index, reply = await call(client, "modify", replace(document, dry_run=True))
@@ -92,7 +93,8 @@ def _like_task(task: wire.Task) -> wire.Insert:
     if raw_header(task.job_header or b"").jobs:
         raise _cannot_run(task.id, _HAS_JOBS)
     if task.key and not task.replaced:
-        insert.key, insert.if_key_exists = task.key, "replace"
+        insert.key = task.key
+        insert.if_key_exists = "replace"
     return insert
 
 

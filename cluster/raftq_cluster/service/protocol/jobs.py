@@ -56,9 +56,12 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
 def check_completion(change: wire.Change, path: str) -> None:
     """Raise ``Refusal`` with ``invalid`` if a change with ``complete`` has a field that would be ignored."""
     used = wire.Change(id=change.id, version=change.version, err=change.err, complete=True)
-    used.result, used.log = change.result, change.log
+    used.result = change.result
+    used.log = change.log
     if not change.err:
-        used.job_header, used.seen, used.delay_ms = change.job_header, change.seen, change.delay_ms
+        used.job_header = change.job_header
+        used.seen = change.seen
+        used.delay_ms = change.delay_ms
     if used != change:
         detail = "complete allows result, and either err, or job_header, seen and delay_ms"
         raise Refusal("invalid", detail, field=path)

@@ -132,7 +132,8 @@ def _encode_chunks(reply: Reply, name: str) -> Iterator[tuple[bytes, int]]:
     for number, item in enumerate(items[1:], 1):
         if size > CHUNK_BYTES or not number % BATCH_ROWS:
             yield b"".join(fragments), number
-            fragments, size = [], 0
+            fragments = []
+            size = 0
         text = encode(item)
         fragments.append(b"," + text)
         size += len(text)

@@ -37,7 +37,9 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
 def deq(queue: str) -> op.Claim:
     """Build a claim of one task, with the lease from the queue's settings. Refuses an invalid queue name."""
     check_queue(queue)
-    lease_ms, limit, by_serial = 0, 1, True
+    lease_ms = 0
+    limit = 1
+    by_serial = True
     return op.Claim(op.CLAIM, (), op.ANONYMOUS, (queue,), lease_ms, limit, by_serial)
 
 

@@ -59,23 +59,36 @@ def task_document(
     """
     # Assigning the fields is faster than passing keywords, which msgspec must look up (``scripts/bench jobs``).
     task = wire.Task(id=row.id, version=row.version, queue=row.queue, at=row.at)
-    task.claimant, task.claimed_at, task.claims = row.claimant, claimed_at or UNSET, row.claims
-    task.attempt, task.priority, task.expired_leases = row.attempt, row.priority, row.expired_leases
-    task.created, task.modified, task.origin = row.created, row.modified, row.origin
+    task.claimant = row.claimant
+    task.claimed_at = claimed_at or UNSET
+    task.claims = row.claims
+    task.attempt = row.attempt
+    task.priority = row.priority
+    task.expired_leases = row.expired_leases
+    task.created = row.created
+    task.modified = row.modified
+    task.origin = row.origin
     task.kind = wire.KINDS[row.kind] if row.kind else UNSET
     if row.err:  # ``error`` is the masked first line of ``err``, by which failures are grouped
-        task.err, task.error = row.err, mask_error(first_line(row.err))
+        task.err = row.err
+        task.error = mask_error(first_line(row.err))
     if row.after or row.group:
-        task.after, task.group = row.after.split() or UNSET, row.group or UNSET
+        task.after = row.after.split() or UNSET
+        task.group = row.group or UNSET
     if row.optional:
         optional = OptionalFields(*row.optional)
-        task.expires_ms, task.keep_ms = optional.expires_ms or UNSET, optional.keep_ms or UNSET
-        task.key, task.cancelled = optional.key or UNSET, optional.cancelled or UNSET
-        task.replaced, task.duplicate = optional.replaced or UNSET, optional.duplicate or UNSET
+        task.expires_ms = optional.expires_ms or UNSET
+        task.keep_ms = optional.keep_ms or UNSET
+        task.key = optional.key or UNSET
+        task.cancelled = optional.cancelled or UNSET
+        task.replaced = optional.replaced or UNSET
+        task.duplicate = optional.duplicate or UNSET
         task.after_needs = optional.after_needs or UNSET
         task.reason_code = optional.reason_code or UNSET
-        task.parent, task.suspended = optional.parent or UNSET, optional.suspended or UNSET
-        task.batch, task.max_batch = optional.batch or UNSET, optional.max_batch or UNSET
+        task.parent = optional.parent or UNSET
+        task.suspended = optional.suspended or UNSET
+        task.batch = optional.batch or UNSET
+        task.max_batch = optional.max_batch or UNSET
         if optional.schedule:
             task.schedule = optional.schedule.partition(" ")[2]
             task.scheduled_at = optional.scheduled_at
@@ -98,7 +111,8 @@ def add_preview(task: wire.Task, row: TaskRow, max_bytes: int) -> None:
     headers = headers_of(row.optional)
     if 0 < len(headers) <= max_bytes:
         task.headers = decode_headers(headers)
-    task.value_size, task.value_start = row.value_bytes, value_start(row) or UNSET
+    task.value_size = row.value_bytes
+    task.value_start = value_start(row) or UNSET
 
 
 def value_start(row: TaskRow) -> str:

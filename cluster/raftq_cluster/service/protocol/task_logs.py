@@ -68,7 +68,9 @@ def _emits_of(documents: list[wire.Emit]) -> list[op.Emit]:
 
 
 def _post_of(document: wire.Post, path: str) -> op.Post:
-    id_, queue, key = document.id or "", document.queue or "", document.key or ""
+    id_ = document.id or ""
+    queue = document.queue or ""
+    key = document.key or ""
     if bool(id_) == bool(key) or (key and not queue):
         raise Refusal("invalid", "give either id, or queue and key", field=path)
     if id_:
@@ -137,7 +139,8 @@ def kept_result_of(result: Raw, path: str, limits: Limits) -> bytes:
 
 
 def _object_of(value: Raw, field: str, max_bytes: int) -> bytes:
-    text, name = _json_of(value, field), field.rpartition(".")[2]
+    text = _json_of(value, field)
+    name = field.rpartition(".")[2]
     if len(text) > max_bytes + RESULT_MARGIN_BYTES:
         what = f"the {name} has {len(text)} bytes as JSON"
         raise over_limit("too_large", what, "max_value_bytes", max_bytes, field)

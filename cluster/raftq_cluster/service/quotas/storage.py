@@ -78,9 +78,11 @@ class StorageQuotas:
 
         With quotas, also return a limit if a prefix could reach its share of it.
         """
-        near, margin = [], limits.max_receiving_bytes
+        near = []
+        margin = limits.max_receiving_bytes
         max_bytes = min(limits.max_stored_bytes, load.max_memory.size_bytes)
-        used, reserve = load.memory_bytes, max_bytes // RESERVE_DIVISOR
+        used = load.memory_bytes
+        reserve = max_bytes // RESERVE_DIVISOR
         if self._is_near(used, max_bytes - used, reserve, margin):
             node = load.max_memory.node if max_bytes < limits.max_stored_bytes else ""
             # Error texts have no limit here, so that a backlog of failing tasks can drain.
@@ -91,13 +93,15 @@ class StorageQuotas:
             ))  # fmt: skip
         # The operators' disk reserve is as large as ``min_disk_free_bytes``. Work in progress may also use half of that
         # minimum free space, so that a backlog can drain.
-        room, reserve = load.disk_room.size_bytes, limits.min_disk_free_bytes
+        room = load.disk_room.size_bytes
+        reserve = limits.min_disk_free_bytes
         if self._is_near(used + load.stored_bytes, room, reserve, margin):
             near.append(StoreLimit(
                 "min_disk_free_bytes", _clamp(reserve), load.disk_room.node, _clamp(load.logical_bytes + room + 1),
                 _clamp(reserve // 2), limits_errors=True, reserve=self._reserve(reserve),
             ))  # fmt: skip
-        max_bytes, used = limits.database_limit_bytes, load.logical_bytes
+        max_bytes = limits.database_limit_bytes
+        used = load.logical_bytes
         if self._is_near(used, max_bytes - used, reserve := max_bytes // RESERVE_DIVISOR, margin):
             near.append(StoreLimit(
                 "max_database_bytes", max_bytes, "", max_bytes, max_bytes // HEADROOM_DIVISOR,

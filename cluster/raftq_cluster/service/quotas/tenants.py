@@ -147,7 +147,8 @@ class Reservation:
         """Transfer the amount held to another quota or tenant."""
         amount = self.amount
         self.release()
-        self._limit, self.tenant = limit, tenant
+        self._limit = limit
+        self.tenant = tenant
         self.set(amount)
 
     def release(self) -> None:

@@ -61,7 +61,8 @@ def advance(
     """Return the modification for a schedule that was just claimed. It sets the next time, and may insert a run."""
     # Validate the stored schedule, because an import can store any value.
     _check_target(task, schedule)
-    document, now_ms = wire.ModifyRequest(), task.modified
+    document = wire.ModifyRequest()
+    now_ms = task.modified
     verdicts = [_gives_way(task, schedule, run, document.changes) for run in runs]
     # A run's expiry counts from its scheduled time, so subtract how late the run is.
     expires_ms = schedule.expires_ms
@@ -105,7 +106,8 @@ def storing(
         document.deletes.append(wire.Delete(id=task.id, version=task.version))
     else:
         change = wire.Change(id=task.id, version=task.version, at=schedule.due or NEVER_MS, err="")
-        change.value, change.priority = Raw(json.encode(schedule)), task.priority
+        change.value = Raw(json.encode(schedule))
+        change.priority = task.priority
         document.changes.append(change)
     return document
 

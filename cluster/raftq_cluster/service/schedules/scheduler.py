@@ -52,7 +52,8 @@ class Scheduler:
     """Runs the schedules of this node's shard. It writes through the service, which adds the storage limits."""
 
     def __init__(self, backend: Backend, service: _Service) -> None:
-        self._backend, self._service = backend, service
+        self._backend = backend
+        self._service = service
         self.failure = LastingFailure("schedules cannot be run")
 
     async def run(self) -> None:
@@ -60,7 +61,8 @@ class Scheduler:
         loop = asyncio.get_running_loop()
         excess_s = 0.0  # how much longer the scheduler has worked than rested
         while True:
-            started_s, count = loop.time(), 0
+            started_s = loop.time()
+            count = 0
             try:
                 count = await self._run_batch()
                 self.failure.clear()
@@ -109,7 +111,8 @@ class Scheduler:
         return queues or (await backend.read(DueSchedules(), stale=True)).value or ()
 
     async def _advance(self, rows: tuple[TaskRow, ...]) -> None:
-        modifications, last_runs = [], await self._last_runs(rows)
+        modifications = []
+        last_runs = await self._last_runs(rows)
         for number, row in enumerate(rows, 1):
             try:
                 modifications.append(await self._modification(row, last_runs))
@@ -146,7 +149,8 @@ class Scheduler:
         return rows
 
     async def _modification(self, row: TaskRow, last_runs: dict[str, TaskRow]) -> op.Modify:
-        schedule, now_ms = decode_schedule(row.data), row.modified
+        schedule = decode_schedule(row.data)
+        now_ms = row.modified
         last = last_runs.get(schedule.last_job)
         found = [last] if last is not None and last.queue == schedule.queue else []
         if not schedule.overlap:

@@ -97,7 +97,8 @@ class StoredSchedule(
         The search goes back from now in doubling steps, so that it need not visit every run that a long outage has
         missed.
         """
-        due_ms, back_ms = self.due or now_ms, 1_000
+        due_ms = self.due or now_ms
+        back_ms = 1_000
         while now_ms - back_ms // 2 > due_ms:
             run_ms = self.next_ms(max(due_ms, now_ms - back_ms))
             if run_ms is not None and run_ms <= now_ms:

@@ -42,7 +42,8 @@ NEXT_TIMES: Final = 5
 _MAX_TRIES: Final = 20
 _MAX_SKEW_MS: Final = 10_000
 # The ids in probes, which record under an idempotency key why a request has changed nothing; see ``_Access.write``.
-_REFUSED, _UNCHANGED = "refused", "unchanged"
+_REFUSED = "refused"
+_UNCHANGED = "unchanged"
 # Once the values in a reply reach this size, no further page of schedules is read.
 _ENOUGH_BYTES: Final = 2**20
 
@@ -58,7 +59,9 @@ class _Access:
         if not runs.is_function(request.queue):
             detail = f"{request.queue} is no function: write /APP/FUNCTION"
             raise Refusal("invalid", detail, field="queue")
-        self._call, self._client, self._request = call, client, request
+        self._call = call
+        self._client = client
+        self._request = request
         self.queue = schedules_queue(request.queue)
         check_queue(self.queue)
         self.key = runs.task_key(request.queue, request.key)
@@ -124,7 +127,8 @@ class _Access:
             except Refusal as error:
                 if request.dry_run or not request.idempotency_key or error.problem().retryable:
                     raise
-                refusal, document = error, self._probe(_REFUSED)
+                refusal = error
+                document = self._probe(_REFUSED)
             if request.dry_run or not (document or request.idempotency_key):
                 return None
             document = document or self._probe(_UNCHANGED)
@@ -181,11 +185,14 @@ async def set_schedule(
 
     async def plan() -> wire.ModifyRequest | None:
         nonlocal planned
-        task, planned = access.task, wanted.with_due(wanted.next_ms(access.now_ms))
+        task = access.task
+        planned = wanted.with_due(wanted.next_ms(access.now_ms))
         if task is None:
             insert = wire.Insert(queue=access.queue, key=access.key, if_key_exists="fail")
-            insert.value, insert.at = Raw(json.encode(planned)), planned.due or 0
-            insert.group, insert.priority = request.group, request.priority
+            insert.value = Raw(json.encode(planned))
+            insert.at = planned.due or 0
+            insert.group = request.group
+            insert.priority = request.priority
             return None if planned.due is None else wire.ModifyRequest(inserts=[insert])
         # If the stored schedule is unreadable, replace it without taking over its state.
         with suppress(*UNREADABLE):
@@ -295,7 +302,8 @@ async def get_schedule(
         raise access.missing()
     if not (infos := _infos_of([access.task])):
         raise Refusal("invalid", "this node cannot read the schedule: set it again, or delete it")
-    (info,), (_, schedule) = infos, access.found()
+    (info,) = infos
+    _, schedule = access.found()
     await client.wait_for_slot()
     # If the times cannot be computed, omit them. The scheduler records the error when the schedule is due.
     with suppress(*UNREADABLE):
@@ -311,7 +319,8 @@ async def list_schedules(
     call: Call, client: ServiceApi, request: api.SchedulesRequest
 ) -> tuple[int, api.SchedulesReply]:
     """Return a page of schedules. A cursor is ``POSITION:QUEUE``. Raises ``Refusal``."""
-    path, (position, _, first) = paths.name_of(request.path), request.cursor.partition(":")
+    path = paths.name_of(request.path)
+    position, _, first = request.cursor.partition(":")
     index, queues = await queues_under(call, client, request.path)
     # If ``path`` names a function, its schedules are in this queue of its app, which is not below ``path``.
     beside = schedules_queue(path)

@@ -187,7 +187,8 @@ class Store:
             return await compute(self.client, other_bytes, partial(function, texts.decoded()))
         # Free the partial journal before waiting for the lock, because many requests may be waiting.
         del texts
-        quotas, tenant = self.client.quotas, self.client.tenant
+        quotas = self.client.quotas
+        tenant = self.client.tenant
         with holding(self.client, data_bytes(task)):
             async with quotas.long_journals[tenant]:
                 whole = await self._texts(task, MAX_READ_BYTES)
@@ -199,7 +200,8 @@ class Store:
         The inbox is read after the journal, so that a signal that moves into the journal meanwhile does not appear
         twice.
         """
-        texts, position = _Texts(), 0
+        texts = _Texts()
+        position = 0
         read = partial(self._unless_missing, "logs", queue=task.queue)
         while texts.size_bytes <= max_bytes and len(texts.entries) <= MAX_READ_ENTRIES:
             logs = await read(LogsRequest(id=task.id, journal=position))
@@ -263,7 +265,9 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest) -> Operati
     _check_function(document.workflow)
     insert = _insert_of(document, document.workflow, document.key)
     insert.if_key_exists = document.if_key_exists
-    insert.at, insert.after, insert.after_needs = document.at, document.after, document.after_needs
+    insert.at = document.at
+    insert.after = document.after
+    insert.after_needs = document.after_needs
     modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
     return _operation_of(service, modify)
 

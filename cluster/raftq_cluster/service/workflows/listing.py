@@ -77,13 +77,15 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
 
 async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, WorkflowsReply]:
     """Return the log index and a page of the list. Raises ``Refusal``: ``forbidden``, or what a read raises."""
-    function, path = request.workflow or "", paths.name_of(request.path)
+    function = request.workflow or ""
+    path = paths.name_of(request.path)
     if function and not await client.allows(permissions.READ, function):
         raise refusal_of(forbidden(permissions.READ, function))
     # Read with the node's permissions, because here ``read`` on a function also covers its dead-letter and done queues.
     node = client.with_permissions(permissions.READ, permissions.EVERYWHERE)
     answer = await node.read(queries.WorkflowFunctions())
-    index, names = answer.index, [function] if function else answer.value
+    index = answer.index
+    names = [function] if function else answer.value
     names = [name for name in names if not request.path or is_under(name, request.path)]
     if not function:
         names = [name for name in names if await client.allows(permissions.READ, name)]
@@ -150,7 +152,8 @@ async def _stored(
         task = task_document(small, with_value=True, now_ms=now_ms)
         workflow = workflow_document(task, waits_of(status), now_ms)
         if small.value_bytes < row.value_bytes:
-            workflow.value_size, workflow.value_start = row.value_bytes, value_start(row)
+            workflow.value_size = row.value_bytes
+            workflow.value_start = value_start(row)
         return workflow
 
     documents = starmap(document_of, rows[: request.limit])

@@ -225,7 +225,8 @@ def succession(
     It requires the version of ``old``, so of all forks and requeues of that version only one happens. If it cannot take
     the whole journal, the fork is incomplete: see :func:`fork_parts`.
     """
-    header, function = fields_of(old.job_header or b""), work_queue_of(old.queue)
+    header = fields_of(old.job_header or b"")
+    function = work_queue_of(old.queue)
     origin, journal, seen = fork
     retire = wire.Change(
         id=old.id,
@@ -243,7 +244,9 @@ def succession(
     # and an incomplete fork needs its journal.
     retire.at = max(expires_ms, now_ms + (WINDOW_MS if is_complete else DAY_MS))
     if not is_decided(old):
-        retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
+        retire.cancel = _forked_as(id_)
+        retire.reason_code = "forked"
+        retire.err = ""
     kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
     insert = wire.Insert(
         queue=function,
@@ -303,7 +306,8 @@ def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> 
     Leave room for the fork's insert and the change of the original, but return at least one append if any entry
     remains.
     """
-    appends, size_bytes = list[wire.Append](), 0
+    appends = list[wire.Append]()
+    size_bytes = 0
     for value in journal[start : start + max(1, limits.max_operations - 2)]:
         size_bytes += len(value)
         if appends and size_bytes > min(_FORK_BYTES, limits.max_body_bytes):
@@ -334,7 +338,8 @@ def requeue_refusal(task: wire.Task) -> str:
 
 def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> WorkflowReport:
     """Return the document of a workflow, without its timeline."""
-    header, state = _known_header(task), task.state
+    header = _known_header(task)
+    state = task.state
     assert state is not UNSET  # the task comes from a read, which always sets its state
     # The status of a running workflow dates from before its claim, unless the worker has since reported running steps.
     is_outdated = state == "running" and not (waits and waits.steps)

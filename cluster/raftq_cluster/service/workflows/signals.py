@@ -79,7 +79,8 @@ async def send_and_wait(
     index, (outcome,) = await client.run([signal_of(client, request)])
     posted = render_signal(index, outcome)
     queue = checked(outcome, index, Modified).posted[0].queue
-    token, value = client.tenant.removeprefix(UNLIMITED), Raw(json.encode(request.value))
+    token = client.tenant.removeprefix(UNLIMITED)
+    value = Raw(json.encode(request.value))
     event = Signal(request.name, value, signal_id, token, has_token=bool(token))
     try:
         async with client.while_authorized():
@@ -120,8 +121,10 @@ class _Sender:
         self.posted = posted
         self.event = event
         self.outcome: _Delivery | Exception
-        self.has_outcome, self.settled = asyncio.Event(), asyncio.get_running_loop().create_future()
-        self._identity, self._digest = self.event.identity(), self.event.digest()
+        self.has_outcome = asyncio.Event()
+        self.settled = asyncio.get_running_loop().create_future()
+        self._identity = self.event.identity()
+        self._digest = self.event.digest()
         # The end of the inbox at the first read. The signal is somewhere before this position.
         self._inbox_end: int | None = None
 
@@ -153,7 +156,8 @@ class _Sender:
         self, task: Task, log: SignalLog, inbox: LogPage, *, can_requeue: bool
     ) -> _Delivery:
         self._inbox_end = inbox.end if self._inbox_end is None else self._inbox_end
-        found, has_left_inbox = log.by_identity.get(self._identity), inbox.start >= self._inbox_end
+        found = log.by_identity.get(self._identity)
+        has_left_inbox = inbox.start >= self._inbox_end
         if found is None and not self.posted.accepted:
             if can_requeue and not has_left_inbox:
                 return _Delivery("unknown", _MAY_BE_IN_INBOX)
@@ -176,14 +180,17 @@ async def _wait(
 
     Return a log index and that state.
     """
-    store, quotas, id_ = Store(call, client), client.quotas, sender.posted.id
+    store = Store(call, client)
+    quotas = client.quotas
+    id_ = sender.posted.id
     key = client.tenant, work_queue_of(queue), id_
     if (refused := quotas.watches.acquire(client.tenant)) is not None:
         raise refusal_of(refused)
     watch: _Watch = quotas.journal_watches.get(key) or _Watch(
         store, queue, id_, quotas.read_journals.pop(key)
     )
-    quotas.journal_watches[key], watch.senders[sender] = watch, None
+    quotas.journal_watches[key] = watch
+    watch.senders[sender] = None
     watch.has_new_senders.set()
     try:
         await sender.has_outcome.wait()
@@ -227,7 +234,9 @@ class _Watch:
     """
 
     def __init__(self, store: Store, queue: str, id_: str, reading: _Reading | None) -> None:
-        self.store, self._queue, self._id = store, queue, id_
+        self.store = store
+        self._queue = queue
+        self._id = id_
         self.senders: dict[_Sender, None] = {}
         self.has_new_senders = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -313,7 +322,9 @@ class _Watch:
             overlap = int(self._is_inherited and reading is not None)
             position = reading.position - overlap if reading else 0
             logs: LogsReply = await self._ask("logs", LogsRequest(id=self._id, journal=position))
-            page, self.reading, self._is_inherited = logs.journal, None, False
+            page = logs.journal
+            self.reading = None
+            self._is_inherited = False
             if reading and overlap and _hash_of(page.records[:1]) != reading.last_hash:
                 continue
             # Begin a new reading if there is none, or if the workflow has restarted, which moves the journal's start.

@@ -27,7 +27,8 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
     The values of the step with the number ``whole_step`` are never omitted, whatever their size.
     """
     timeline = timeline_of(logs.entries)
-    log, inbox = signals.SignalLog(logs.entries), logs.inbox
+    log = signals.SignalLog(logs.entries)
+    inbox = logs.inbox
     workflow.truncated = inbox is None or not timeline.has_all_waits
     if inbox is not None:
         for record in inbox.records:
@@ -38,13 +39,17 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
             _add_repairs(workflow, logs.entries, timeline.steps, now_ms)
         workflow.truncated |= len(inbox.records) < inbox.end - inbox.start
 
-    budget, retries_left = _Budget(workflow), MAX_ROWS
-    workflow.steps, workflow.signals = budget.rows(timeline.steps), budget.rows(log.signals)
-    workflow.maps, workflow.repeats = budget.rows(timeline.maps), budget.rows(workflow.repeats)
+    budget = _Budget(workflow)
+    retries_left = MAX_ROWS
+    workflow.steps = budget.rows(timeline.steps)
+    workflow.signals = budget.rows(log.signals)
+    workflow.maps = budget.rows(timeline.maps)
+    workflow.repeats = budget.rows(workflow.repeats)
     workflow.signal_waits = budget.rows(timeline.signal_waits)
     for step in workflow.steps:
         if step.number != whole_step:
-            step.arguments, step.result = budget.value(step.arguments), budget.value(step.result)
+            step.arguments = budget.value(step.arguments)
+            step.result = budget.value(step.result)
         step.retries = budget.rows(step.retries, retries_left)
         retries_left -= len(step.retries)
     for map_ in workflow.maps:  # clear the references to steps that were left out
@@ -52,14 +57,16 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
     for wait in workflow.signal_waits:
         wait.timer = wait.timer if wait.timer <= MAX_ROWS else 0
     for signal in workflow.signals:
-        signal.value, signal.reply = budget.value(signal.value), budget.value(signal.reply)
+        signal.value = budget.value(signal.value)
+        signal.reply = budget.value(signal.reply)
 
 
 class _Budget:
     """Limits the output for one workflow, and marks it as truncated if a row is left out."""
 
     def __init__(self, workflow: WorkflowReport) -> None:
-        self._workflow, self._left_bytes = workflow, MAX_VALUE_BYTES
+        self._workflow = workflow
+        self._left_bytes = MAX_VALUE_BYTES
 
     def rows(self, rows: list[T], limit: int | None = None) -> list[T]:
         kept = rows[: MAX_ROWS if limit is None else limit]
