@@ -244,8 +244,8 @@ def _key_parameter(request_type: type) -> Json:
     return {
         "name": KEY_HEADER,
         "in": "header",
-        "description": "Makes the request safe to retry: a retry with the same key is not applied again, and replays the original response. "
-        "Equivalent to the field `idempotency_key`.",
+        "description": "Makes the request safe to retry: a retry with the same key is not applied again, "
+        "and replays the original response. Equivalent to the field `idempotency_key`.",
         "schema": {
             "type": "string",
             "minLength": 1,

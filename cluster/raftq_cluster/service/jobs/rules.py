@@ -102,7 +102,10 @@ def cancel_requested(workflow: wire.Task) -> api.ActionResult:
     worker = (
         "a worker with compatible code" if workflow.reason_code == "incompatible" else "a worker"
     )
-    detail = f"the workflow {workflow.id} ends when {worker} has run its compensations, unless its code catches the cancellation"
+    detail = (
+        f"the workflow {workflow.id} ends when {worker} has run its compensations,"
+        " unless its code catches the cancellation"
+    )
     return api.ActionResult(id=workflow.id, outcome="cancel_requested", detail=detail)
 
 

@@ -99,8 +99,8 @@ class Quota:
         detail = f"{self._what}: the limit {self.name} is {self.total}"
         if tenant and self._by_tenant.get(tenant):
             detail += (
-                f", and the token {tenant.removeprefix(UNLIMITED)} can take {limit} of it: wait for some to finish, or give your services "
-                "tokens with different names"
+                f", and the token {tenant.removeprefix(UNLIMITED)} can take {limit} of it:"
+                " wait for some to finish, or give your services tokens with different names"
             )
             return Refused("too_busy", detail, limit_name=self.name, limit=limit)
         return Refused("too_busy", detail, limit_name=self.name, limit=self.total)
