@@ -101,8 +101,8 @@ def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iter
     filling = _filling_disks(status)
     if status.capacity.lacks == "disk":
         full = [member for member in filling if member.is_full]
-        # No disk may be full yet, if the tasks in flight will use up the remaining space. Then name the node whose disk
-        # has caused the refusals.
+        # Tasks can be refused before any disk is full, because the tasks in flight will use the remaining space.
+        # In that case, name the node whose disk has caused the refusals.
         names = " and ".join(member.id for member in full) or status.capacity.disk_node
         disks = f"disks of {names} are" if len(full) > 1 else f"disk of {names} is"
         problem = Problem(

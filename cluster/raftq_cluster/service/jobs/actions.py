@@ -556,8 +556,8 @@ class _Cancel(_Action):
             return api.ActionResult(id=step.plan.result.id, outcome="deleted")
         if after.cancelled:
             return api.ActionResult(id=after.id, outcome="cancelled")
-        # Use the planned task only if it is the changed task. In a retry, the key may have led to a newer task than the
-        # replayed outcome has.
+        # Report the task that was really changed. If the outcome is a replay, the key may meanwhile select a newer
+        # task, so that ``step.task`` is the wrong task.
         return rules.cancel_requested(
             step.task if step.task and step.task.id == after.id else after
         )

@@ -199,10 +199,7 @@ class Quotas:
         self.long_journals: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """For each tenant, a lock that lets only one request at a time load a long journal into memory."""
         self.journal_watches: dict[tuple[str, str, str], Any] = {}
-        """The journal readers that are shared by requests that wait for a workflow to handle their signals.
-
-        The keys are ``(tenant, function, task id)``. See ``workflows/signals``.
-        """
+        """The journal readers that the senders of signals share, by tenant, function and workflow id."""
         self.read_journals = Lru[tuple[str, str, str], Any](MAX_READ_JOURNAL_BYTES)
         """The saved progress of journal readers that have stopped, with the same keys as ``journal_watches``."""
         self.read_scheduler = FairScheduler()

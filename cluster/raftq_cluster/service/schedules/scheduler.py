@@ -168,7 +168,7 @@ class Scheduler:
 def _postponed(row: TaskRow, error: str) -> op.Modify:
     """Return the modification that releases a schedule for another attempt.
 
-    After an error, the delay equals the time for which the schedule is overdue, which gives an exponential backoff.
+    After an error, the delay grows with the time for which the schedule is overdue, up to ``MAX_RETRY_MS``.
     """
     overdue_ms = MAX_RETRY_MS
     with suppress(*UNREADABLE):
