@@ -106,12 +106,8 @@ class EventWindow:
         # Compare with ``overlaps``, because the prefix of a settings event can itself be a pattern, such as "/sh*".
         readable = [(prefix_of(pattern), bits) for pattern, bits in grants]
         dropped = self._last_dropped
-        return max(
-            [
-                self._floor,
-                *[dropped[prefix] for prefix in dropped if overlaps(readable, READ, prefix)],
-            ]
-        )
+        starts = [dropped[prefix] for prefix in dropped if overlaps(readable, READ, prefix)]
+        return max([self._floor, *starts])
 
     def restart(self, index: int, now_ms: int) -> None:
         """Discard all events, and begin again after the log entry ``index``.

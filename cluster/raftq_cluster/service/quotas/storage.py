@@ -144,9 +144,8 @@ class StorageQuotas:
         growth = self._backend.growth(operation) if len(self._caps) > MAX_CAPS_SENT else None
         if growth is None or not growth.is_complete:
             return list(self._caps.values()), None
-        return [self._caps[prefix] for prefix in growth.by_prefix if prefix in self._caps], [
-            *growth.by_prefix
-        ]
+        caps = [self._caps[prefix] for prefix in growth.by_prefix if prefix in self._caps]
+        return caps, [*growth.by_prefix]
 
     def refusal_now(self, operation: op.Operation) -> Refused | None:
         """Check an operation from :meth:`with_ceilings` against this node's state.
