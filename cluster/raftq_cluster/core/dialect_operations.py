@@ -4,16 +4,16 @@ A *dialect* is the protocol of another task queue that a node also speaks. Some 
 ``operations`` also apply only to dialects:
 
 - ``serial`` of Insert and Claim: the task gets the next integer id of its queue (1, 2, 3, …). No id is used twice.
-- ``batches_groups`` of Claim: in the order ``strict``, the claim takes as many tasks of a group as it can before it turns
-  to the next group. The group is free again when none of them is held (SQS).
+- ``batches_groups`` of Claim: in the order ``strict``, the claim takes as many tasks of a group as it can before it
+  turns to the next group. The group is free again when none of them is held (SQS).
 - ``lease_ms`` of Claim is 0: the lease comes from the queue's settings (TaskQ).
 - ``lease_ms`` of Claim is negative: the lease is the absolute value, but at least one second unless the queue's
   settings have another minimum (EntroQ).
 - ``expected_queue`` of a change, delete or depend: a task that is in another queue is treated as missing (EntroQ).
 - ``arrival`` of an Insert: HOLD_UNTIL and LEASE act like AT and DELAY, and the task shows the inserting client as
   its claimant until it is claimed or changed. The task is not held, because its version is 0 (EntroQ).
-- ``RequestHeader.fingerprint`` is ``DEDUPLICATE``: of a successful modification only the key is stored, and a retry gets
-  ``Done``. That takes a quarter of the memory, and suffices if the caller has chosen the ids (SQS).
+- ``RequestHeader.fingerprint`` is ``DEDUPLICATE``: a successful modification stores only its idempotency key, and a
+  retry gets ``Done``. That takes a quarter of the memory, and suffices if the caller has chosen the ids (SQS).
 """
 
 from typing import Annotated, Final, NamedTuple
@@ -21,12 +21,13 @@ from typing import Annotated, Final, NamedTuple
 from raftq_cluster.core.field_types import Number
 from raftq_cluster.core.request_header import HeaderTuple
 
-# ``operations`` has the other kinds of operations and the other arrival modes, and uses the number 4 for neither.
+# ``operations`` defines the other operation kinds and arrival modes. It leaves the number 4 free in both sets.
 SETTLE: Final = 4  # the ``kind`` of ``Settle``
 # An arrival mode. In a change, the caller holds the task until the time ``ms``; a past time releases the task now.
 HOLD_UNTIL: Final = 4
 
-DEDUPLICATE: Final = b"key only"  # a fingerprint; a hash of a request practically never equals it
+# A special request fingerprint; a real hash practically never equals it.
+DEDUPLICATE: Final = b"key only"
 
 # What a settle operation does to a dequeued task.
 ACK: Final = "ack"

@@ -25,7 +25,8 @@ PAUSED: Final = 14
 RESUMED: Final = 15
 
 MAX_ERROR_CHARS: Final = 200  # an event keeps at most this much of an error's first line
-# In ``ApplyResult.logged``, this precedes the id of a job whose progress has changed. No id of a task has a space.
+# The prefix that marks an id in ``ApplyResult.logged`` as a progress update. It cannot collide with a task id, because
+# ids contain no spaces.
 NEW_PROGRESS: Final = " progress "
 
 Raw: TypeAlias = tuple[Any, ...]  # an ``Event`` as a plain tuple, which may end after ``by``

@@ -1,4 +1,4 @@
-"""Keep what a later log format adds (``rules.FEATURES``) out of the log until the cluster has that format.
+"""Refuse operations that use a newer log format (``rules.FEATURES``) until the cluster is upgraded to it.
 
 This is checked before an operation is proposed, because a node of the earlier version could not even read it.
 """
@@ -42,7 +42,10 @@ def feature_refusal(operation: op.Operation, log_format: int) -> Refused | None:
 
 
 def _names_in(operation: Any) -> Iterator[str]:
-    """Yield what an operation uses, in the form of ``Feature.names``. The operation must have its class."""
+    """Yield the names of the class, fields and string values that an operation uses, as in ``Feature.names``.
+
+    The operation must be a named tuple, not a plain one.
+    """
     yield type(operation).__name__
     inserts, changes = op.inserts_and_changes(operation)
     for insert in inserts:
@@ -59,7 +62,7 @@ def _names_in(operation: Any) -> Iterator[str]:
         yield from _used_fields(op.Configure, operation)
     elif operation[KIND] == op.CHANGE_SETTINGS:
         yield from _used_fields(op.Configure, operation.settings)
-        for name in operation.fields:  # also those that it removes
+        for name in operation.fields:  # includes the settings that the operation removes
             yield f"Configure.{name}"
 
 

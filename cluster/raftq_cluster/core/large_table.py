@@ -9,12 +9,12 @@ from collections.abc import Iterator, MutableMapping
 from itertools import chain
 from typing import Any, Final
 
-MAX_DICT_ITEMS: Final = 1_200_000  # a resize of so many takes 0.1 to 0.2 s
+MAX_DICT_ITEMS: Final = 1_200_000  # resizing a dict of this size takes 0.1 to 0.2 s
 _PARTS: Final = 256
 
 
 class LargeTable(MutableMapping[str, Any]):
-    """A mapping that adopts a dict, and spreads all further keys over small ones. So that dict is never resized again."""
+    """A mapping that wraps a large dict and stores new keys in small dicts, so that the large dict is never resized."""
 
     def __init__(self, adopted: dict[str, Any]) -> None:
         self._adopted = adopted
@@ -56,7 +56,10 @@ class LargeTable(MutableMapping[str, Any]):
 
 
 def fitting_table(table: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Return the table, or its items in the other kind of table if it has become very large, or small again."""
+    """Convert a very large dict to a ``LargeTable``, and a small ``LargeTable`` to a dict.
+
+    Any other table is returned unchanged.
+    """
     if isinstance(table, dict):
         return LargeTable(table) if len(table) > MAX_DICT_ITEMS else table
     return table if len(table) > MAX_DICT_ITEMS // 1_000 else dict(table)

@@ -19,7 +19,7 @@ JOURNAL: Final = "journal"
 INBOX: Final = "inbox"
 STREAM: Final = "stream"
 
-# The types of records. Those of an inbox are its messages.
+# The types of records. ``LOG_OF`` says to which log each type belongs.
 ENTRY: Final = "entry"
 SIGNAL: Final = "signal"
 CANCEL: Final = "cancel"
@@ -27,8 +27,16 @@ OUTCOME: Final = "outcome"
 OUTPUT: Final = "output"
 RETRY: Final = "retry"
 DISCARD: Final = "discard"
-LOG_OF: Final = {ENTRY: JOURNAL, SIGNAL: INBOX, CANCEL: INBOX, OUTCOME: INBOX, OUTPUT: STREAM, RETRY: STREAM, DISCARD: STREAM}  # fmt: skip
-_TYPES: Final = tuple(LOG_OF)  # a record stores the position of its type
+LOG_OF: Final = {
+    ENTRY: JOURNAL,
+    SIGNAL: INBOX,
+    CANCEL: INBOX,
+    OUTCOME: INBOX,
+    OUTPUT: STREAM,
+    RETRY: STREAM,
+    DISCARD: STREAM,
+}
+_TYPES: Final = tuple(LOG_OF)  # an encoded record stores its type as an index into this tuple
 
 _HEAD: Final = Struct("<BqI")
 _LENGTHS: Final = Struct("<5I")

@@ -36,7 +36,7 @@ DOC_LEASE: Final = "doc_lease"
 DOC_CLAIM: Final = "doc_claim"  # a set of a ClaimDocs
 TASK: Final = "task"  # the task of a ClaimDocs
 
-# The values of their ``reason``.
+# The values of ``FailedPart.reason`` and ``FailedDoc.reason``.
 EXISTS: Final = "exists"
 MISSING: Final = "missing"
 VERSION: Final = "version"
@@ -98,7 +98,7 @@ class TaskRow(NamedTuple):
         return len(self.value) + side_bytes(self.optional)
 
     def without_large_values(self, max_bytes: int) -> "TaskRow":
-        """Return the row without its value if that is above ``max_bytes``, and likewise for its header and result."""
+        """Return the row with its value, job header and result each emptied if it exceeds ``max_bytes``."""
         value = self.value if len(self.value) <= max_bytes else b""
         large = {name: b"" for name, it in side_values_of(self.optional) if len(it) > max_bytes}
         optional = with_fields(self.optional, **large) if large else self.optional
@@ -199,14 +199,17 @@ class Claimed(NamedTuple):
 class ClaimReplayed(Claimed):
     """The response to a retried claim: those of its tasks that have not changed since.
 
-    The retry claims nothing new, and no later one will, as long as the idempotency key is stored.
+    A retry never claims new tasks while its idempotency key is stored.
     """
 
     __slots__ = ()
 
 
 class Posted(NamedTuple):
-    """The workflow that a post went to, and its queue. It has not ``accepted`` the signal if it is over."""
+    """The workflow to which a signal was sent, and its queue.
+
+    ``accepted`` is False if the workflow has ended, is cancelled or is dead-lettered.
+    """
 
     id: str
     accepted: bool
@@ -378,25 +381,27 @@ class QueueStats(NamedTuple):
     max_tasks: int | None = None
     max_expired_leases: int | None = None
     rate_per_group: str | None = None
-    blocked: int = 0  # this and the next are parts of ``delayed``
+    blocked: int = 0  # ``blocked`` and ``retrying`` are included in ``delayed``
     retrying: int = 0
-    kind: int = PLAIN_TASK  # that of the function to which the queue belongs
-    # What ``max_running`` limits: the claimed tasks or batches, and the started workflows. None if it is ``claimed``.
+    kind: int = PLAIN_TASK  # the kind of the queue's function: job or workflow
+    # The count that ``max_running`` limits: claimed tasks or batches, plus started workflows. None means that it equals
+    # ``claimed``.
     running: int | None = None
     woken: int | None = None  # the ready tasks that are started workflows; None if there are none
-    suspended: int = 0  # another part of ``delayed``
-    pool: str | None = None  # that of the function, unless it is the default pool
+    suspended: int = 0  # included in ``delayed``
+    pool: str | None = None  # the function's worker pool; None for the default pool
     burst: int | None = None
     snoozed_until: int | None = None  # if a worker has snoozed the whole queue
     snooze_reason: str | None = None
     batch_size: int | None = None
-    batch_due_at: int | None = None  # if the ready tasks wait for their batch to fill
-    plans: int | None = None  # how many of its groups have a plan; None if none has
+    batch_due_at: int | None = None  # set while the ready tasks wait for their batch to fill
+    plans: int | None = None  # the number of groups with limits of their own; None instead of 0
     claimable: int = 0  # the ready tasks that nothing holds back; see ``handlers/demand``
     claimable_since: int | None = None
     demand: int = 0
-    timeout_ms: int = 0  # that of the function's jobs; 0 if it has declared none
-    resumed_at: int = 0  # when it or one of its groups was last resumed; only from ``StuckQueues``
+    timeout_ms: int = 0  # the timeout of the function's jobs; 0 if it declares none
+    # When the queue or one of its groups was last resumed. Only the query ``StuckQueues`` sets it.
+    resumed_at: int = 0
     is_external: bool = False  # only a stub has declared the function, so it may need no worker
 
 
@@ -411,7 +416,7 @@ class Pause(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The limits of one group; see ``tables/plans``. For None, the queue's limit for each group applies."""
+    """The limits of one group; see ``tables/plans``. If a limit is None, the queue's per-group limit applies."""
 
     queue: str
     group: str
@@ -424,15 +429,15 @@ class Plan(NamedTuple):
 
 
 class GroupStats(NamedTuple):
-    """Counts of one group of a queue, and what may hold it back."""
+    """The task counts of one group of a queue, with its pause and its limits."""
 
     name: str
     ready: int = 0
     running: int = 0  # the held tasks and the started workflows
-    # The tasks that are delayed after a claim; in strict order, they hold it back.
+    # The tasks that were claimed before and are now delayed. In strict order, they block their group.
     retrying: int = 0
     oldest_ready_at: int | None = None
-    next_claim_at: int = 0  # from when its rate allows the next claim; can be in the past
+    next_claim_at: int = 0  # when the group's rate allows the next claim; can be in the past
     pause: Pause | None = None
     plan: Plan | None = None
     # The started workflows that are ready; both ``ready`` and ``running`` include them.
@@ -475,7 +480,7 @@ class Failure(NamedTuple):
     first: int = 0
     last: int = 0
     examples: tuple[str, ...] = ()
-    example: str = ""  # ``error`` as the newest task has it, without masks
+    example: str = ""  # the newest task's error, with its numbers and ids not masked
     sample: tuple[str, ...] = ()
 
 

@@ -3,8 +3,9 @@
 from collections.abc import Iterable
 from typing import Final
 
-# The docs that order all nodes to delete records of the history. Clients cannot name it, because of the space. An
-# import adds to these docs and never deletes them, because the history outlives it, also on a node that is down.
+# The namespace of the docs that tell all nodes to delete records from the job history. Clients cannot access it,
+# because its name contains a space. An import never deletes these docs: the history survives the import, and a node
+# that is down may not have applied the deletions yet.
 DELETIONS_NAMESPACE: Final = "history deletions"
 
 
@@ -14,7 +15,7 @@ def matches(pattern: str, name: str) -> bool:
 
 
 def expanded(pattern: str, names: Iterable[str]) -> list[str]:
-    """Return the names that match a prefix followed by ``*``, sorted. Any other pattern stands for itself."""
+    """Return the sorted names that match a pattern ending in ``*``. For any other pattern, return ``[pattern]``."""
     if not pattern.endswith("*"):
         return [pattern]
     prefix = pattern[:-1]

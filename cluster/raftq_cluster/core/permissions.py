@@ -15,7 +15,7 @@ CLAIM: Final = 4
 CHANGE: Final = 8
 DELETE: Final = 16
 ADMIN: Final = 32
-SIGNAL: Final = 64  # allows only posts; see ``allows_signal``
+SIGNAL: Final = 64  # allows only sending signals; see ``allows_signal``
 
 NAMES: Final[dict[int, str]] = {
     READ: "read",

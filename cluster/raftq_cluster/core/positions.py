@@ -6,8 +6,8 @@ A test compares them with the classes.
 
 from typing import Final
 
-KIND: Final = 0  # of every operation
-HEADER: Final = 1  # of every operation of a client
+KIND: Final = 0  # the position of the kind in every operation
+HEADER: Final = 1  # the position of the request header in every client operation
 
 APPEND_ID: Final = 0
 

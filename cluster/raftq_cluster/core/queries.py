@@ -52,16 +52,17 @@ class LargestUses(NamedTuple):
     grants: Grants | None = None  # the caller's permissions; None if it may read everything
 
 
-ANY_SIZE: Final = 2**32  # as ``Tasks.max_value_bytes``
+ANY_SIZE: Final = 2**32  # a ``max_value_bytes`` that no value exceeds
 
 
 class Tasks(NamedTuple):
     """The tasks of a queue, or the tasks with the given ids, in the order of ``ids``.
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
-    lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result is the
-    latest use of that key of ``queue``, in whichever queue it is now. With ``schedule``, it is the runs in ``queue`` of
-    its schedule with that key, oldest first; without ``queue``, those of all schedules. Result: ``list[TaskRow]``.
+    lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result has the tasks that use this
+    key of ``queue`` (``TaskKeys.uses``), in whichever queue they are now. With ``schedule``, it is the runs in
+    ``queue`` of its schedule with that key, oldest first; without ``queue``, those of all schedules. Result:
+    ``list[TaskRow]``.
 
     The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
     """
@@ -96,7 +97,10 @@ class Logs(NamedTuple):
 
 
 class Statuses(NamedTuple):
-    """The statuses of the given tasks in ``queue`` that have one or are being cancelled. Result: ``list[StatusRow]``."""
+    """The statuses of the given tasks in ``queue`` that have one or are being cancelled.
+
+    Result: ``list[StatusRow]``.
+    """
 
     queue: str
     ids: tuple[str, ...]
@@ -107,13 +111,12 @@ class WorkflowFunctions(NamedTuple):
 
 
 class Workflows(NamedTuple):
-    """The newest workflows of some functions that precede the position ``before``, a ``created`` and an ``id``.
+    """The newest workflows of some functions that sort before the cursor ``before``, which is ``(created, id)``.
 
-    An empty filter matches all. ``state`` is a ``JobState``. With ``status_part``, only workflows match that are delayed
-    and may wait for a signal, and whose status contains these bytes.
-    Result: ``list[tuple[TaskRow, StatusRow]]``, up to ``limit`` tasks with their statuses, the newest first. The list also
-    ends with the task at which values and statuses reach ``max_bytes``. ``max_value_bytes`` is as in ``Tasks``, and
-    larger values do not count.
+    An empty filter matches all. ``state`` is a ``JobState``. With ``status_part``, a workflow matches only if it is not
+    ready, may be waiting for a signal, and has these bytes in its status. Result: ``list[tuple[TaskRow, StatusRow]]``,
+    up to ``limit`` tasks with their statuses, the newest first. The list also ends with the task at which values and
+    statuses reach ``max_bytes``. ``max_value_bytes`` is as in ``Tasks``, and larger values do not count.
     """
 
     functions: tuple[str, ...]
@@ -124,7 +127,7 @@ class Workflows(NamedTuple):
     key_prefix: str = ""
     status_part: bytes = b""
     max_bytes: int = MAX_PAGE_BYTES
-    top_level: bool = False  # only those without a parent
+    top_level: bool = False  # list only workflows without a parent
     max_value_bytes: int = ANY_SIZE
 
 
@@ -134,7 +137,7 @@ class Groups(NamedTuple):
     queue: str
     limit: int = 1
     group: str | None = None
-    by_retrying: bool = False  # rank them by their retrying tasks first
+    by_retrying: bool = False  # rank the groups by their retrying tasks first
 
 
 class Docs(NamedTuple):

@@ -6,7 +6,8 @@ from typing import Final, NamedTuple, TypeAlias
 from raftq_cluster.core.field_types import Count, Number
 
 UNLIMITED: Final = "*"
-# Operators have a reserve: 1/16 of the memory for tasks, of that for idempotency keys, and of the settings.
+# A reserve for operators: they alone may use the last 1/16 of the task memory, the idempotency key memory and the
+# settings table.
 RESERVE_DIVISOR: Final = 16
 
 
@@ -18,7 +19,7 @@ class StoreLimit(NamedTuple):
         value: its value.
         node: the member whose limit this is, if a refusal should name it.
         full_at: the logical size from which new work is refused.
-        headroom: how much further work in progress can take the store.
+        headroom: the bytes beyond ``full_at`` that work in progress may use.
         limits_errors: whether error texts, too, are refused at the end of the headroom.
         reserve: the space below ``full_at`` that only operators may use. None if prefixes have no shares.
         elsewhere: the part of the logical size that does not use this resource.
@@ -46,10 +47,11 @@ class Ceilings(NamedTuple):
     """The storage limits that an operation could reach. The node that submits it chooses them.
 
     Attributes:
-        max_key_bytes: the memory for idempotency keys, of which the token has a share; None if it has none.
-        limits: those of the whole store.
-        caps: those of prefixes.
-        prefixes: None if ``caps`` has all caps. Otherwise the prefixes that it covers, and no other one may grow.
+        max_key_bytes: the memory for idempotency keys; None if the access token has no quota of it.
+        limits: the limits of the whole store.
+        caps: the limits of individual prefixes.
+        prefixes: the prefixes that ``caps`` covers, or None for all. The operation may not add data to any other
+            prefix.
     """
 
     max_key_bytes: Count | None = None

@@ -55,7 +55,10 @@ def parts_of(operation: Any) -> list[Part]:
 
 
 def _modification_parts(modify: op.Modify) -> list[Part]:
-    """Return the existing tasks first, so that the error names an insert if there are two shards."""
+    """Return the parts of a modification.
+
+    Existing tasks come first and select the shard. So if the parts span two shards, the error names the insert.
+    """
     changes: Any = modify.changes
     more, inserted = op.more_of(modify), {insert[INSERT_ID] for insert in modify.inserts}
     appends = [append for append in more.appends if append[APPEND_ID] not in inserted]

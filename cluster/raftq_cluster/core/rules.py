@@ -24,7 +24,7 @@ class Feature(NamedTuple):
     """Something that a log format after the first adds.
 
     Attributes:
-        log_format: the format from which on it is enabled.
+        log_format: the first log format that supports the feature.
         description: a sentence for operators. ``raftq check`` lists the features that are not yet enabled.
         names: its operations (``"Purge"``), fields (``"OptionalFields.note"``) and words (``"Configure.order=lifo"``).
             Until it is enabled, an operation that uses one of them is refused; see ``features``.

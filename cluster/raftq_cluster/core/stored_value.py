@@ -9,7 +9,8 @@ from typing import Final, NamedTuple, TypeAlias
 _BITS: Final = 32
 _MASK: Final = 2**_BITS - 1
 START_BYTES: Final = 100
-_MIN_BYTES_FOR_START: Final = 16 * 2**10  # so that a start costs under 1 % of its value
+# Only values of at least this size keep their first ``START_BYTES`` in memory, which then costs under 1 %.
+_MIN_BYTES_FOR_START: Final = 16 * 2**10
 
 
 class UnloadedValueError(TypeError):
@@ -26,9 +27,9 @@ class ValueLocation(NamedTuple):
 
 
 class Stored:
-    """Stands for the bytes of a value, of which it knows only the length. Immutable.
+    """An immutable reference to a value on disk. ``len`` returns the size of the value.
 
-    It is no subclass of ``bytes``, so that code which forgets to load the value fails, and mypy reports it.
+    It is not a subclass of ``bytes``, so that code which forgets to load the value fails, and mypy reports it.
     """
 
     __slots__ = ("packed", "start")

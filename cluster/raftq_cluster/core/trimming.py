@@ -1,4 +1,4 @@
-"""Leave out the unused fields at the end of a tuple, so that a field which a later version adds changes no byte.
+"""Omit trailing default fields from tuples, so that adding a field does not change the encoding of existing data.
 
 Nodes of two versions must write and hash the same bytes until an upgrade is finalized (``rules``). So whatever encodes
 or hashes an operation passes it through :func:`trimmed_operation`, and other code builds operations at any length.
@@ -12,7 +12,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.positions import INSERT_OPTIONAL, INSERT_OPTIONS, KIND
 
-_REQUIRED: Final = object()  # equal to no value
+_REQUIRED: Final = object()  # the placeholder for a field without a default; equals no value
 
 
 def defaults_of(named_tuple: Any) -> tuple[Any, ...]:
@@ -36,7 +36,8 @@ def is_default(value: Any, default: Any) -> bool:
 def trimmed(fields: Any, defaults: tuple[Any, ...]) -> Any:
     """Return a plain tuple without the trailing fields that have their defaults.
 
-    The first field stays, because some rules test whether a group is empty, and the proposing node applies the original.
+    The first field always stays, so that the tuple does not become empty. Some rules test for an empty tuple, and they
+    must give the same result on the proposing node, which applies the untrimmed operation.
     """
     last = len(fields) - 1
     while last > 0 and is_default(fields[last], defaults[last]):

@@ -8,4 +8,4 @@ are cheap, and thousands of different ones would displace the others.
 from typing import Final
 
 MAX_NARROW_QUEUES: Final = 16
-CACHED_CLAIMS: Final = 64  # different lists of queues in each cache
+CACHED_CLAIMS: Final = 64  # the number of distinct queue lists that each cache holds

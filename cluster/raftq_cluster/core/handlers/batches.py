@@ -3,11 +3,13 @@
 A batch is *due* when ``batch_size`` tasks may run, or the oldest of them has been ready for ``batch_wait_ms``
 (``Queue.batch_due_ms``). Until then they are ordinary ready tasks. The rule in ``tables/groups`` chooses the members.
 
-Nothing is stored for a batch but a number in the field ``batch`` of its members, which each loses with its lease.
+Nothing is stored for a batch but a number in the field ``batch`` of its members, which is cleared when their leases
+end.
 
-A task can be restricted to smaller batches, so that repeated failures find the guilty one: by its ``max_batch``, which
-a worker sets, or by expired leases. In a sorted order, the batch ends before a task that does not fit, which then begins
-the next one. In random order, that task displaces other members, because it might otherwise never come first.
+A task can be restricted to smaller batches, to isolate the task that makes a batch fail. The restriction comes from its
+``max_batch``, which a worker sets, or from its expired leases. In a sorted order, the batch ends before a task that
+does not fit, which then begins the next one. In random order, that task displaces other members, because it might
+otherwise never come first.
 """
 
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
@@ -27,16 +29,21 @@ from raftq_cluster.core.transitions import lifecycle
 def lease_batch(
     state: State, queue: Queue, claimant: str, lease_ms: int, max_bytes: int
 ) -> list[TaskRow]:
-    """Claim the next batch of a queue, which must have one. It ends with the task that reaches ``max_bytes``."""
+    """Claim the next batch of a queue, which must have one.
+
+    The batch is cut off once its size reaches ``max_bytes``.
+    """
     state.save_queue(queue)
-    if queue.woken():  # a started workflow has a slot of its own already
+    # Claim a started workflow alone, because it already has a concurrency slot of its own.
+    if queue.woken():
         is_round_robin = queue.is_round_robin(state.now_ms)
         twin = queue.use_groups().next_group(may_start=False, is_round_robin=is_round_robin)
         return [lifecycle.lease(state, queue, claimant, lease_ms, batch=twin).row()]
     members = take_members(state, queue, max_bytes)
     state.seq += 1  # the batch's number, which stays unique after an import or a move
-    # Most members share their fields, so this takes a fraction of the time of ``State.set_fields`` (``scripts/bench batches``).
-    copies: dict[SharedFields, tuple[SharedFields, int]] = {}  # with what each adds to the overhead
+    # Most members share one ``SharedFields`` object, so copy each distinct object only once. That is much faster than
+    # ``State.set_fields`` (``scripts/bench batches``).
+    copies: dict[SharedFields, tuple[SharedFields, int]] = {}  # old fields -> (copy, added bytes)
     for task in members:
         if task.shared not in copies:
             copy = in_batch(task.shared, state.seq)
@@ -97,8 +104,8 @@ def _has_next(queue: Queue, group: Group[Task] | None) -> bool:
 def _largest_batch(task: Task) -> int:
     """Return the size of the largest batch that a ready task may join.
 
-    A crash lets all leases of a batch expire. So a suspect runs alone, and so does a task that the end of its next lease
-    would dead-letter.
+    If one task crashes the worker, all leases of its batch expire. So a task with several expired leases runs alone. So
+    does a task that would be dead-lettered if its next lease expired.
     """
     queue, work = task.queue, task.work
     expired = work.expired_leases + (1 if work.claimant and task.version else 0)

@@ -1,4 +1,6 @@
-"""End a job as its function says. A *completion* is a change with ``ChangeOptions.completes``, which has only the outcome.
+"""Resolve the completion of a job into a move, a delete or a release.
+
+A *completion* is a change with ``ChangeOptions.completes``. It gives only the job's result or error.
 
 Where the job goes depends on the state, so it is decided here, before any check. The first line that applies wins:
 
@@ -10,8 +12,8 @@ Where the job goes depends on the state, so it is decided here, before any check
     the caller is its claimant          a delete
     otherwise                           a move to the done queue that frees its key, as this delete would be no success
 
-So permissions, quotas and all other rules are those of that part. The outcome still has a row for each change, and
-names failed parts as the request does.
+So permissions, quotas and all other rules are those of the resulting change or delete. The outcome still has a row for
+each change, and names failed parts as the request does.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,7 +51,7 @@ def is_completion(change: op.Change) -> bool:
 def run(
     state: State, operation: op.Modify, handler: Callable[[State, op.Modify], Outcome]
 ) -> Outcome:
-    """Apply or preview a modification with ``handler``, which gets it without completions."""
+    """Resolve the completions of a modification, and pass it to ``handler``, which applies or previews it."""
     requested = op.Modify(*operation)
     plain = resolved(state, requested)
     positions = {change[CHANGE_ID]: at for at, change in enumerate(requested.changes)}
@@ -63,7 +65,8 @@ def run(
     for row in outcome.changed:
         if row.at <= state.now_ms and is_completion(requested.changes[positions[row.id]]):
             task = state.tasks.get(row.id)
-            if task is not None and task.has_ended():  # not after an error, nor in a dry run
+            # The task has not ended if it was dead-lettered, or if this is a dry run.
+            if task is not None and task.has_ended():
                 endings.free_key(state, task)
     if not deleted:
         return outcome
@@ -99,7 +102,8 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         return op.Change(change.id, _NO_VERSION)
     asked = op.ChangeOptions(*change.options)
     if task.is_cancelled():
-        # A renewal gives a worker this version, even if it overlooks the cancellation. Its follow-ups assume the outcome.
+        # A worker can have the current version from a renewal without having noticed the cancellation. Its follow-ups,
+        # such as inserts, assume that its outcome is accepted, so force a version conflict if there are any.
         has_follow_ups = bool(operation.inserts or operation.more)
         version = _NO_VERSION if has_follow_ups else change.version
         return op.Change(
@@ -121,7 +125,10 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
 
 
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
-    """Return the move for the completion of a task. No other form of a completion needs more permissions, but ``change``."""
+    """Return a completion as a move to the task's done queue, or to its dead-letter queue after an error.
+
+    Apart from ``change``, the permissions for this move cover every other form that the completion can take.
+    """
     asked = op.ChangeOptions(*change.options)
     if change.err:
         queue, attempt = dead_letter_queue(_home_of(row)), min(row.attempt + 1, HIGHEST_COUNT)

@@ -1,13 +1,15 @@
 """Estimate how many tasks of a queue free workers could claim now, and since when. Only queries use the result.
 
 The count is exact while at most ``MAX_GROUPS`` groups wait for a worker, or if groups have no rates, plans or batches
-of their own. Otherwise the groups that are next in turn stand for the others. Expired tasks count until they are removed.
+of their own. Otherwise the groups that are next in turn serve as a sample of all groups. Expired tasks count until they
+are removed.
 
 A task waits for a worker from its arrival, or from when it was last held back. Otherwise a tenant at its limit would
 show the age of its whole backlog each time that one of its tasks ends, until the next claim.
 
-A bucket holds about a second of starts, which an autoscaler's tolerance would hide. So for the demand, a rate whose
-tokens go unused allows half as many starts as tasks are running. That overshoots the needed slots by at most a half.
+A token bucket holds only about a second's worth of claims, which is too little to make an autoscaler react. So if a
+rate is underused, the demand assumes that half as many tasks can start as are running. That overestimates the needed
+worker slots by at most 50%.
 """
 
 from typing import Final, TypeAlias
@@ -17,7 +19,7 @@ from raftq_cluster.core.tables.groups import Group, GroupedReady, due_ms
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.rate_tokens import group_key
 
-MAX_GROUPS: Final = 64  # that are examined in one queue
+MAX_GROUPS: Final = 64  # the maximum number of groups that are examined in one queue
 
 _Work: TypeAlias = tuple[int, int]  # a number of tasks, and since when the first of them waits
 
@@ -32,13 +34,15 @@ def demand_of(state: State, queue: Queue, now_ms: int, claimable: int) -> int:
 def claimable_work(
     state: State, queue: Queue, now_ms: int, headroom: int = 0
 ) -> tuple[int, int | None]:
-    """Return the number of claimable tasks, and since when one has waited, to about a second; None if there are none.
+    """Return the number of claimable tasks, and the time since which the oldest has waited, to about a second.
 
-    An underused rate allows at least ``headroom`` starts.
+    The time is None if no task is claimable. If a rate limit is underused, at least ``headroom`` tasks are assumed to
+    fit into it.
     """
     if queue.paused or queue.is_snoozed or queue.role == "schedules" or not queue.eligible_count():
         return 0, None
-    # Without workers, no log entry marks the time of a queue's next token or batch.
+    # Use the current time, because the log time does not advance to the next rate token or batch while no worker is
+    # waiting.
     now_ms = max(now_ms, state.now_ms)
     count, since = _new_work(state, queue, now_ms, headroom)
     if queue.groups is not None and queue.woken():
@@ -48,7 +52,7 @@ def claimable_work(
 
 
 def _new_work(state: State, queue: Queue, now_ms: int, headroom: int) -> _Work:
-    """Return the claimable tasks that are not started workflows."""
+    """Return the number of claimable tasks other than started workflows, and since when they have waited."""
     starts, count = queue.allowed_starts(now_ms), queue.eligible_count() - queue.woken()
     if queue.rate is not None and queue.rate.is_underused(queue.empty_at_us, now_ms):
         starts = max(starts, min(headroom, queue.free_slots()))

@@ -31,7 +31,8 @@ def admit(state: State, operation: Any) -> Any:
     if kind == op.RENEW:
         return _admit_renewal(state, operation)
     if kind in (op.CLAIM, op.CLAIM_DOCS, op.WITHDRAW) and (name := _claimed(state, operation)):
-        return moving(name)  # only the owner knows whether the client still holds what it claimed
+        # Refuse the retry, because only the owning shard knows whether the client still holds what it claimed.
+        return moving(name)
     if kind == op.CLAIM:
         claim = op.Claim(*operation)
         queues = tuple([name for name in claim.queues if not state.prefixes.is_closed(name)])
@@ -54,7 +55,7 @@ def refusal(state: State, operation: Any) -> Refused | None:
     if pattern := pattern_of(operation):
         if state.prefixes.is_closed(pattern):
             return moving(pattern)
-        # The copy has the patterns that match several prefixes too.
+        # Also refuse a wider pattern that matches a moving prefix, because its settings are copied with the prefix.
         for prefix in state.prefixes.moving:
             if can_match(pattern, prefix):
                 return moving(prefix)
@@ -68,7 +69,7 @@ def _closed_queue_of(state: State, id_: str) -> str:
 
 
 def _claimed(state: State, operation: Any) -> str:
-    """Return a closed queue or namespace from which a claim with the same idempotency key has taken something, or ""."""
+    """Return a closed queue or namespace in the stored claim outcome for this idempotency key, or ""."""
     record = state.keys.get(record_key_of(operation))
     outcome = None if record is None else record.outcome()
     names = names_in(outcome) if isinstance(outcome, (Claimed, DocsClaimed)) else []

@@ -42,8 +42,8 @@ def consume(state: State, queue: Queue, group: str) -> None:
     if rate is None:
         return
     key = group_key(queue.name, group)
-    # A claim only asks whether a group is throttled, so it can take from a stale group whose new rate gives it no
-    # token. ``empty_at_us`` must not move into the future then, because an import caps it at the log time.
+    # Cap ``empty_at_us`` at the log time, as an import does. It could exceed that time if the group's rate has just
+    # changed: until the group is reevaluated, a claim can take its task although it has no token.
     empty_at_us = min(
         rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
     )
@@ -75,7 +75,8 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
 def mark_rate_changed(state: State, pattern: str) -> None:
     """Record for ``apply_changed_rates`` that the groups of the queues that match a pattern have a new rate."""
     prefix = pattern[:-1] if pattern.endswith("*") else group_key(pattern, "")
-    # A group stays throttled for up to ``WAKE_MS`` after its bucket has refilled and is forgotten.
+    # Include the throttled groups, because a group can stay throttled for up to ``WAKE_MS`` after its bucket has
+    # refilled and was dropped.
     keys = [*state.rate_limits.groups(), *[key for key, _ in state.rate_limits.throttled.items()]]
     changed = [key for key in keys if key.startswith(prefix)]
     state.rate_limits.rate_changed |= dict.fromkeys(changed)

@@ -91,14 +91,20 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
 
 
 def _sent_error(change: op.Change) -> str | None:
-    """Return the error text that a change sets. That of a cancellation may be ignored (``live_workflows``)."""
+    """Return the error text that a change sets, or None.
+
+    A cancellation gives None, because ``live_workflows`` may ignore its error text.
+    """
     return None if op.ChangeOptions(*change[CHANGE_OPTIONS]).cancel else op.Change(*change).err
 
 
 def _with_errors(
     state: State, rows: Sequence[TaskRow], sent: Sequence[str | None]
 ) -> tuple[TaskRow, ...]:
-    """Put the error texts back into the stored rows that had one. ``sent`` has those of the request, by position."""
+    """Put the error texts back into the stored rows that had one.
+
+    ``sent`` has the error texts of the request, by position.
+    """
     completed = list(rows)
     for position, row in enumerate(rows):
         if row.err:

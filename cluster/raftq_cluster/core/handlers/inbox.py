@@ -3,19 +3,20 @@
 An *inbox message* is a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). Each
 one goes through ``owned_logs.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
 
-A holder reads the inbox outside the log, so a message can arrive before its next change is applied. The change therefore says
-how far the holder has read (``seen``). After a later message, a suspension makes the task ready instead, and any other change
-or delete is refused. So a suspended task has no unread message, and a workflow does not end with a signal unanswered.
-A *restart* is a change whose modification trims the journal. It leaves the inbox to the next run, so only a cancellation
-refuses it: the next run would not have the undos.
+A holder reads the inbox outside the log, so a message can arrive before its next change is applied. The change
+therefore says how far the holder has read (``seen``). After a later message, a suspension makes the task ready instead,
+and any other change or delete is refused. So a suspended task has no unread message, and a workflow does not end with a
+signal unanswered. A *restart* is a change whose modification trims the journal. It leaves the inbox to the next run, so
+it is refused only if there is an unread cancellation: the next run could not undo the steps of this one.
 
 A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
 signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
 If the key is free, the signal goes to the workflow that its modification inserts, unless it is such a repeat.
 
 A full journal fails its workflow, so a sender must be refused before that. The inbox has a limit. The holder moves all
-messages into the journal, and only it knows how many of them the body has not read. If they are too many, its append names the
-signals that the body still wants (``only_signals``), or ``*`` followed by those that it does not want.
+messages into the journal, and only it knows how many of them the workflow's code has not read. If there are too many,
+its append names the signals that the code still wants (``only_signals``), or ``*`` followed by those that it does not
+want.
 """
 
 from collections.abc import Sequence
@@ -56,9 +57,10 @@ from raftq_cluster.core.transitions import owned_logs
 
 Recipient: TypeAlias = Task | op.Insert
 
-MAX_UNREAD_BYTES: Final = 2**20  # in an inbox; the same as in ``raftq.wire.journal.entries``
-_RECORD_BYTES: Final = 400  # likewise: counted for each record, which limits their number
-_ALL_EXCEPT: Final = ("*",)  # at the start of ``only_signals``
+# The size limit of an inbox. This constant and the next equal those in ``raftq.wire.journal.entries``.
+MAX_UNREAD_BYTES: Final = 2**20
+_RECORD_BYTES: Final = 400  # added to the size of each record, which limits their number
+_ALL_EXCEPT: Final = ("*",)  # if ``only_signals`` begins with this, it lists the refused names
 _RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
 _NO_RELEASE: Final = Refused(
     "invalid", "suspend needs an arrival time or a delay, and cannot go with a move or with after"
@@ -75,13 +77,19 @@ _STATUS_TOO_LARGE: Final = Refused(
 
 
 def sender_of(operation: op.Modify) -> str:
-    """Return who sends the inbox messages of a modification. A token's name comes first, because no client can choose it."""
+    """Return the sender's name for the inbox messages of a modification.
+
+    The name of the access token is preferred, because a client cannot forge it.
+    """
     header = op.header_of(operation)
     return header.token.removeprefix(op.UNLIMITED) or header.by or operation.claimant
 
 
 def _code_of(operation: op.Modify) -> str:
-    """Return the ``reason_code`` of a modification's signals. Each token has its own signal ids, but no claimant has."""
+    """Return the ``reason_code`` of a modification's signals, which says whether the sender is an access token.
+
+    This matters because signal ids are scoped by token, but not by claimant.
+    """
     return FROM_TOKEN if op.header_of(operation).token else ""
 
 
@@ -100,7 +108,7 @@ def recipients(
                     f"this needs the permission {NAMES[MAY_SIGNAL]} on queue {queue}:{post.name}"
                 )
                 return Refused("forbidden", detail)
-            task = None  # it is hidden; see ``authorization``
+            task = None  # treat a task that the caller may not read as missing
         if task is not None:
             found.append(task)
         elif post.id or (post.queue, post.key) not in started:
@@ -139,9 +147,10 @@ def _function_of(task: Task) -> str:
 
 
 def receipt(task: Recipient) -> Posted:
-    """Return the outcome of a post to a task. One that was cancelled before it began will never read it.
+    """Return the outcome of sending a signal to a task.
 
-    A dead letter accepts none either: it would read the signal only if an operator requeued it.
+    A deleted, ended or cancelled task does not accept the signal, because it will never read it. Nor does a dead
+    letter, which would read it only if an operator requeued it.
     """
     if not isinstance(task, Task):
         return Posted(task.id, True, task.queue)
@@ -150,7 +159,7 @@ def receipt(task: Recipient) -> Posted:
 
 
 def bytes_of(post: op.Post, operation: op.Modify) -> int:
-    """Return what a post adds to its inbox."""
+    """Return how many bytes a signal adds to its recipient's inbox."""
     texts = post.name + post.signal_id + post.by + sender_of(operation) + _code_of(operation)
     return MESSAGE_BYTES + len(post.value) + len(texts.encode())
 
@@ -158,7 +167,7 @@ def bytes_of(post: op.Post, operation: op.Modify) -> int:
 def backlog_refusal(
     state: State, operation: op.Modify, tasks: Sequence[Recipient]
 ) -> Refused | None:
-    """Refuse the posts to the ``tasks`` if one of these has too many unread messages."""
+    """Refuse a modification's signals if one of their recipients, ``tasks``, has too many unread messages."""
     sizes: dict[str, int] = {}
     changed = {change[CHANGE_ID] for change in operation.changes}  # a dead letter may be requeued
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
@@ -208,7 +217,10 @@ def receipts_refusal(state: State, operation: op.Modify) -> Refused | None:
 
 
 def _receipt_key(post: op.Post, operation: op.Modify) -> str:
-    """Return where a post's receipt is stored, or "" if it needs none. No client's key begins with a space."""
+    """Return the idempotency key under which a signal's receipt is stored, or "" if it needs none.
+
+    The key begins with a space, so it cannot collide with a client's key.
+    """
     if post.id or not post.signal_id:
         return ""
     names = ascii((post.queue, post.key, post.name, post.signal_id))
@@ -217,7 +229,10 @@ def _receipt_key(post: op.Post, operation: op.Modify) -> str:
 
 
 def _stored_receipt(state: State, key: str) -> Posted | None:
-    """Return the receipt of an earlier copy of a signal. A fork needs the signals of its original again."""
+    """Return the stored receipt if this signal was delivered before, or None.
+
+    The receipt is ignored if its workflow was forked, because the fork must be able to get the signal again.
+    """
     record = state.keys.get(key)
     outcome = record.outcome() if record and record.expires_at > state.now_ms else None
     if not (isinstance(outcome, Modified) and outcome.posted):
@@ -230,7 +245,10 @@ def _stored_receipt(state: State, key: str) -> Posted | None:
 
 
 def refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
-    """Refuse a status that is too large, and a suspension that is no release. The changed tasks must exist."""
+    """Refuse a status that is too large, and a suspension that does not release its task.
+
+    The changed tasks must exist.
+    """
     for change in [op.Change(*change) for change in changes if change[CHANGE_OPTIONS]]:
         options = op.ChangeOptions(*change.options)
         if len(options.status or b"") > MAX_STATUS_BYTES:
@@ -242,7 +260,7 @@ def refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
 
 
 def failures(state: State, operation: op.Modify) -> list[FailedPart]:
-    """Return the changes and deletes that an inbox message has overtaken. Their tasks must exist."""
+    """Return the changes and deletes that fail because of an unread inbox message. Their tasks must exist."""
     parts: list[tuple[str, int, str, int | None]] = []
     for position, change in enumerate(operation.changes):
         options = op.ChangeOptions(*change[CHANGE_OPTIONS])
@@ -279,7 +297,7 @@ def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.Change
     suspended = is_delayed and (options.suspend or (was_suspended and new.at == old.at))
     if suspended and options.suspend:
         inbox = state.logs_of(old.id).inbox
-        # Not only "less than": a store that was restored from a backup has lost messages that the holder has seen.
+        # Compare with ``!=``, because ``seen`` can exceed the inbox's end if the store was restored from a backup.
         if inbox.end != (inbox.start if options.seen is None else options.seen):
             suspended, new = False, new._replace(at=state.now_ms)
     if suspended == was_suspended:

@@ -1,4 +1,4 @@
-"""Keep a move from granting what a delete and an insert would not.
+"""Require extra permissions for a move that achieves more than a delete followed by an insert could.
 
 As in EntroQ, a move needs ``delete`` on its source and ``insert`` on its destination (``authorization``). But unlike
 those two, it keeps the task, with all that the task owns or is linked to. So a move to another function also needs:
@@ -9,8 +9,9 @@ those two, it keeps the task, with all that the task owns or is linked to. So a 
     brings logs or a parent                                                        read and change
     keeps its value, with any job header, into an app                              read and change
 
-A function's work, dead-letter and done queues count as one place, so a requeue needs nothing more. Even there, a linked
-task gets a new value, and a child an outcome, only with ``change``. So does a task that keeps its job header or result.
+A function's work, dead-letter and done queues count as one place, so a requeue needs nothing more. Even among those
+queues, ``change`` is needed to give a child an outcome, and to replace the value of a task that is linked or keeps its
+job header or result.
 """
 
 from collections.abc import Callable, Iterator
@@ -36,7 +37,7 @@ _TRUSTED: Final = (CHANGE, READ)
 
 
 class Facts(NamedTuple):
-    """What the rules need to know about a task, by its id, and about a work queue."""
+    """The lookups that the permission rules need. ``is_declared`` takes a work queue, and the others a task id."""
 
     row: Callable[[str], TaskRow | None]
     has_logs: Callable[[str], bool]
@@ -45,7 +46,7 @@ class Facts(NamedTuple):
 
 
 def facts_of(state: State) -> Facts:
-    """Return the facts of a state."""
+    """Return lookups that read from ``state``."""
     return Facts(
         lambda id_: state.tasks[id_].row() if id_ in state.tasks else None,
         lambda id_: id_ in state.logs,
@@ -55,7 +56,10 @@ def facts_of(state: State) -> Facts:
 
 
 def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, int, str]]:
-    """Yield what a modification needs beyond ``required_permissions``: a task's id, any one of some bits, and a queue."""
+    """Yield the permissions that a modification needs beyond ``required_permissions``.
+
+    Each item is ``(task id, permission mask, queue)``. Any one permission in the mask suffices.
+    """
     more = op.more_of(modify)
     rewritten = [
         *[append[APPEND_ID] for append in more.appends],
@@ -75,15 +79,17 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
                 yield row.id, permission, queue
         if row is not None and _rewrites_dead_letter(row, change, facts):
             rewritten.append(row.id)
-    # Any client can give the holder's name, and that delete is a success.
+    # A delete in the holder's name counts as a success, and any client can send that name. So require ``change`` if
+    # another task will read the outcome.
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
-        # A task with a stream then stays as a finished one, whose result its dependents would read.
+        # A deleted task with a stream is kept as finished, so its dependents can read its result.
         is_read = facts.has_logs(id_) and facts.has_dependents(id_)
         if row is not None and is_by_holder and (is_read or owes_outcome(row.optional)):
             yield id_, CHANGE, row.queue
-    # A requeue or a cancellation takes a dead letter's journal and value to the workers of its function or origin.
+    # Rewriting a dead letter needs ``change`` on its work queue, because a requeue or a cancellation passes its journal
+    # and value to that queue's workers.
     inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
     for id_ in dict.fromkeys(rewritten):
         row = facts.row(id_)
@@ -105,13 +111,15 @@ def _of_move(
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     keeps_value = change.value is None
     keeps_header = op.ChangeOptions(*change.options).job_header is None
-    # What workers have written about the old value, such as ``validated``, would then vouch for the new one.
+    # Replacing the value but keeping the job header or result needs ``change``. Otherwise a client could make a flag
+    # such as ``validated``, which a worker has set for the old value, vouch for the new one.
     if not keeps_value and (
         result_of(row.optional) or (keeps_header and job_header_of(row.optional))
     ):
         yield CHANGE, destination
     if stays or (_is_return(row, destination) and not change.err):
-        # The requeue of a job that has ended removes the outcome from its header.
+        # An ended job may be rewritten without ``change``, because a normal requeue removes the outcome from its
+        # header.
         may_be_rewritten = is_done_queue(row.queue) and row.kind != WORKFLOW
         is_rewritten = is_linked and op.rewrites(change) and not may_be_rewritten
         if is_rewritten or (is_child and (change.err or role_of(destination) != "work")):
@@ -119,7 +127,8 @@ def _of_move(
     else:
         if is_linked or (row.kind and is_done_queue(destination)):
             yield CHANGE, row.queue
-        # The state machine cannot look into a header, because that may be on disk.
+        # Assume that any task which enters an app has a job header. The state machine cannot inspect the header, which
+        # may be on disk.
         if has_logs or is_child or (keeps_value and _enters_app(row, destination, facts)):
             yield from [(permission, destination) for permission in _TRUSTED]
         if gets_logs or (has_logs and row.kind == WORKFLOW):
@@ -136,7 +145,7 @@ def _is_return(row: TaskRow, destination: str) -> bool:
 
 
 def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
-    """Return whether a queue is that of a declared function, or could be one (``APP/NAME``) of another team."""
+    """Return whether ``destination`` belongs to a declared function, or looks like ``APP/NAME`` in another prefix."""
     is_foreign = "/" in destination.lstrip("/") and prefix_of(destination) != prefix_of(row.queue)
     return is_foreign or facts.is_declared(work_queue_of(destination))
 
@@ -144,8 +153,8 @@ def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
 def may_set_origin(state: State, grants: Grants, row: TaskRow, destination: str) -> bool:
     """Return whether a move with an error may make the task a dead letter of its source.
 
-    Otherwise it becomes an ordinary task with that error. It is not refused, because EntroQ's clients send a task's last
-    error with every change.
+    Otherwise it becomes an ordinary task with that error. It is not refused, because EntroQ's clients send a task's
+    last error with every change.
     """
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     if stays or not _enters_app(row, destination, facts_of(state)):

@@ -21,7 +21,7 @@ _LOST: Final = Refused("unavailable", "parts of a large request were lost on the
 
 
 def split(operation: Any, id_: str, part_bytes: int) -> tuple[Iterator[op.UploadPart], op.Uploaded]:
-    """Return the parts of an operation, which are built on demand, and what must follow them in the log."""
+    """Split an operation into lazily built parts, and the ``Uploaded`` that must follow them in the log."""
     strings: list[bytes] = []
 
     def take_out(string: bytes) -> bytes:

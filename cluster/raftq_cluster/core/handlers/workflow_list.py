@@ -1,4 +1,7 @@
-"""Answer the queries for the list of workflows from ``tables/workflow_index``. ``reads`` describes handlers of queries."""
+"""Answer the queries for the list of workflows from ``tables/workflow_index``.
+
+``reads`` describes handlers of queries.
+"""
 
 from bisect import bisect_left
 from collections.abc import Generator
@@ -19,17 +22,18 @@ from raftq_cluster.core.tables.workflow_index import (
 )
 
 MAX_SCANNED: Final = 2_000  # workflows per batch (2 ms of work)
-_SEEK_COST: Final = 20  # of finding a position in a function's sections, in scanned workflows
+# Finding a position in the index costs as much as scanning this many workflows.
+_SEEK_COST: Final = 20
 
 _AWAITING: Final = (AWAITS_SIGNAL, AWAITS_DROPPED)
 _LIVE: Final = ("work", *_AWAITING)
 _SECTIONS: Final[dict[str, tuple[str, ...]]] = {
     "": (*_LIVE, "dead_letter", "done"),
-    "failed": ("dead_letter", "done"),  # a failed child has ended
+    "failed": ("dead_letter", "done"),  # a failed child goes to the done queue
     "finished": ("done",),
     "cancelled": ("done",),
 }
-# What ``Task.is_in_state`` calls these states. It is ten times as fast as ``state_of``.
+# Maps job states to their names in ``Task.is_in_state``, which is ten times as fast as ``state_of``.
 _TASK_STATES: Final = {"waiting": "ready", "running": "claimed"}
 
 
@@ -41,7 +45,10 @@ def functions(state: State, _query: queries.WorkflowFunctions, _: int) -> list[s
 def workflows(
     state: State, query: queries.Workflows, _: int
 ) -> Generator[None, None, list[tuple[TaskRow, StatusRow]]]:
-    """List workflows, function by function. A batch reads all sections together, so it misses none that moves."""
+    """List workflows, function by function.
+
+    Each batch reads all sections of the index together, so it cannot miss a workflow that moves between them.
+    """
     sections = _sections_of(query)
     rows: list[tuple[TaskRow, StatusRow]] = []
     scanned = 0
@@ -70,7 +77,10 @@ def workflows(
 
 
 def status_of(state: State, task: Task) -> StatusRow:
-    """Return a task's status. Its worker may not have seen a cancellation yet, so the inbox decides about that."""
+    """Return a task's status.
+
+    ``is_cancelling`` comes from the inbox, because the worker may not have seen the cancellation yet.
+    """
     logs = state.logs_of(task.id)
     is_cancelling = logs.cancel_end > 0 and not (task.has_ended() or task.is_dead_lettered())
     return StatusRow(task.id, logs.status, is_cancelling)

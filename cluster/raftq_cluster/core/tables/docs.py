@@ -39,7 +39,10 @@ _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrg
 
 
 def charged_name(namespace: str, key: str) -> str:
-    """Return the name to whose prefix a set is charged. The key of a deletion in the history begins with that prefix."""
+    """Return the name whose prefix is charged for the storage of a doc set.
+
+    That is the namespace, except for history deletions, whose key begins with the prefix to charge.
+    """
     return key if namespace == DELETIONS_NAMESPACE else namespace
 
 
@@ -142,7 +145,7 @@ class Namespace:
         self.deletable_from_ms = gc_after_ms(name)
         self.docs: dict[str, Doc] = {}
         self.sets: ByName[DocSet] = ByName()  # ``ByName[DocSet]()`` takes twice as long
-        self.size_bytes = 0  # its part of ``DocStore.size_bytes``
+        self.size_bytes = 0  # this namespace's part of ``DocStore.size_bytes``
 
 
 class DocStore:
@@ -174,7 +177,7 @@ class DocStore:
         self.functions: dict[str, Function] = {}  # by queue; derived from the function records
         self.redeclared: list[str] = []  # queues for ``State.update_redeclared``
         self.size_bytes = self.set_count = 0
-        self.bytes_by_prefix: dict[str, int] = {}  # the parts of ``size_bytes``
+        self.bytes_by_prefix: dict[str, int] = {}  # ``size_bytes``, broken down by prefix
         # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
         # the name of one of them.
         self.first_version = 0
@@ -270,7 +273,10 @@ class DocStore:
                 self.functions[queue] = function_of(doc.value)
 
     def evict(self, namespace: str, limit: int) -> int:
-        """Delete up to ``limit`` docs of a namespace's first set, or the set if it is empty. Return how many items."""
+        """Delete up to ``limit`` docs of a namespace's first set, and the set itself once it is empty.
+
+        Return the number of deleted docs, or 1 if the set was empty already.
+        """
         sets = self.namespaces[namespace].sets
         doc_set = sets[next(sets.since(""))]
         ids = list(islice(doc_set.docs, limit))

@@ -17,7 +17,7 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.sorted_list import SortedList
 
 MAX_SCANNED: Final = 5_000  # tasks per batch
-_SEEK_COST: Final = 20  # of each further error, in scanned tasks
+_SEEK_COST: Final = 20  # looking up one error costs as much as scanning this many tasks
 
 
 def _time_and_id(task: Task) -> tuple[int, str]:
@@ -33,7 +33,10 @@ class ErrorKey(NamedTuple):
 
 
 class FailureTable:
-    """The tasks of each error, sorted by the time of their last change. ``children`` has those with a parent, by id."""
+    """The tasks of each error, sorted by the time of their last change.
+
+    ``children`` maps ids to the failed tasks that have a parent.
+    """
 
     __slots__ = ("children", "tasks")
 
@@ -60,7 +63,10 @@ class FailureTable:
             del self.tasks[key]
 
     def row(self, key: ErrorKey, examples: int, sample_size: int) -> Failure:
-        """Return the row of an error that has tasks, with the ids of up to ``examples`` (1 or more) of the newest."""
+        """Return the summary of an error, which must have tasks.
+
+        It has the ids of the newest tasks, up to ``examples`` (at least 1).
+        """
         tasks = self.tasks[key]
         row = _row(key, tasks.size, tasks.first().modified, tasks.last(examples))
         sample = tasks.at(_sample_positions(tasks.size, sample_size))
@@ -69,7 +75,7 @@ class FailureTable:
     def rows_of_group(
         self, keys: list[ErrorKey], examples: int, sample_size: int, group: str
     ) -> Generator[None, None, dict[ErrorKey, Failure]]:
-        """Return the rows of those errors that a group has, counting only its tasks. Yield between batches."""
+        """Return a summary of each error in ``keys``, counting only the tasks of ``group``. Yield between batches."""
         rows: dict[ErrorKey, Failure] = {}
         scanned = 0
         for key in keys:
@@ -98,7 +104,8 @@ class FailureTable:
 def _sample_positions(size: int, count: int) -> list[int]:
     """Return one position from each of up to ``count`` equal parts of ``range(size)``.
 
-    The offset in a part varies by the golden ratio, because a fixed stride could follow a cycle, such as that of tenants.
+    The offset in a part varies by the golden ratio, because a fixed stride could match a repeating pattern in the
+    tasks, and sample only one tenant, for example.
     """
     bounds = sorted({size * part // count for part in range(1, count + 1)} | {0})
     return [

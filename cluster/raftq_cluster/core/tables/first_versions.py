@@ -16,7 +16,7 @@ SLOTS: Final = 4_096  # a power of two, and part of the format of snapshots
 
 
 class FirstVersions:
-    """The slot of an id -> the version at which the next task with such an id starts."""
+    """Maps the hash slot of an id to the version at which the next task with that id starts."""
 
     __slots__ = ("_versions",)
 

@@ -1,11 +1,12 @@
 """Read function records, the docs in which workers declare their job and workflow functions, and apply their options.
 
 The record of the queue ``APP/NAME`` is the only doc with the key ``NAME`` in the namespace ``APP/raftq-functions``.
-``raftq.jobs.scheduling.deploy_sync`` writes it. Any client with access to the namespace can, so no value is an error:
-what is missing or invalid has its default.
+``raftq.jobs.scheduling.deploy_sync`` writes it. Any client with access to the namespace can write it too, so parsing
+never fails: a missing or invalid field gets its default.
 
-A record is for producers that lack the function. It can outlive its release, so it yields to code that enqueues a job
-itself: an implementation overrides any record, and a stub that of a stub.
+A record supplies the options for producers that do not have the function's code. It may be left over from an older
+release, so the enqueuing code takes precedence: an implementation overrides any record, and a stub overrides a record
+that a stub has declared.
 """
 
 import json
@@ -39,21 +40,24 @@ _NO_OPTIONS: Final = InsertOptions()
 
 
 class Function(NamedTuple):
-    """What a record declares."""
+    """The options that a function record declares."""
 
     kind: int
     keep_ms: int  # 0 if finished jobs are deleted
     expires_ms: int  # 0 if jobs never expire
     history_ms: int  # 0 if the history is off; the queue's setting overrides it
-    pool: str = ""  # the workers that run it, unless they are those of the default pool; only queries read it
-    source: int = FROM_CODE  # or ``FROM_STUB``
-    timeout_ms: int = 0  # of an attempt, or 0; only queries read it
+    pool: str = ""  # the function's worker pool, or "" for the default pool; only queries read it
+    source: int = FROM_CODE  # ``FROM_STUB`` if only a stub has declared the function
+    timeout_ms: int = 0  # the timeout of one attempt, or 0 for none; only queries read it
 
 
 def with_defaults(
     function: Function | None, kind: int, optional: OptionalTuple, options: Sequence[Any], by: int
 ) -> tuple[int, OptionalTuple]:
-    """Return the kind and the optional fields of an insert into the queue of ``function``. ``by`` is its ``options_from``."""
+    """Return the kind and the optional fields of a new task, with the defaults of ``function`` applied.
+
+    ``by`` is the insert's ``options_from``.
+    """
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:
         kind, applies = kind or function.kind, by < function.source
@@ -68,7 +72,11 @@ def with_defaults(
 
 
 def kept_for_ms(functions: dict[str, Function], queue: str, optional: Sequence[Any]) -> int:
-    """Return the ``keep_ms`` of a task, or else of its function, which may have been declared since the insert; or 0."""
+    """Return how long a task is kept after it has finished, or 0.
+
+    A task without its own ``keep_ms`` uses its function's, because the function may have been declared after the
+    insert.
+    """
     if own_ms := keep_ms_of(optional):
         return own_ms
     function = functions.get(queue) or functions.get(work_queue_of(queue))
@@ -78,7 +86,7 @@ def kept_for_ms(functions: dict[str, Function], queue: str, optional: Sequence[A
 
 
 def declared_queue(namespace: str, key: str) -> str:
-    """Return the queue whose record a doc set is, or "" if it is none. Only a work queue can be a function's."""
+    """Return the work queue that a doc set declares as a function, or "" if the set is not a function record."""
     if not namespace.endswith(FUNCTIONS_SUFFIX) or "/" in key:
         return ""
     queue = f"{namespace.removesuffix(FUNCTIONS_SUFFIX)}/{key}"
@@ -86,12 +94,13 @@ def declared_queue(namespace: str, key: str) -> str:
 
 
 def function_of(value: bytes) -> Function:
-    """Return what the value of a record declares."""
+    """Parse the value of a function record."""
     fields = _fields_of(value)
     pool, keep_ms = fields.get("pool"), fields.get("keep_ms")
     return Function(
         WORKFLOW if fields.get("kind") == "workflow" else JOB,
-        1 if keep_ms == 0 else _duration_ms(keep_ms, 0, _MAX_DURATION_MS),  # 0 would mean none
+        # A declared 0 becomes 1 ms, because ``Function.keep_ms`` uses 0 for "not kept".
+        1 if keep_ms == 0 else _duration_ms(keep_ms, 0, _MAX_DURATION_MS),
         _duration_ms(fields.get("expires_ms"), 0, _MAX_DURATION_MS),
         _duration_ms(fields.get("history_ms"), _DEFAULT_HISTORY_MS, _MAX_HISTORY_MS),
         pool if isinstance(pool, str) and re.fullmatch(POOL_PATTERN, pool) else "",
@@ -111,7 +120,10 @@ def _fields_of(value: bytes) -> dict[str, Any]:
 
 
 def _count(digits: str) -> int:
-    """Parse an integer. Long ones are cut, because the digits that ``int`` accepts can be configured."""
+    """Parse at most 18 digits of an integer.
+
+    Python's own limit on digits is configurable, so it could differ between nodes.
+    """
     return int(digits[:18])
 
 

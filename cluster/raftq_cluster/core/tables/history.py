@@ -15,7 +15,7 @@ from raftq_cluster.core.outcomes import LogPage, TaskRow
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_logs import TaskLogs
 
-MAX_JOURNAL_BYTES: Final = 4 * 2**20  # in an event
+MAX_JOURNAL_BYTES: Final = 4 * 2**20  # the most journal data that one history event carries
 _ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
@@ -54,8 +54,8 @@ class HistoryEvents:
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
         """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
-        A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. The second condition
-        is for a task whose retention was removed while it ran.
+        A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. The second
+        condition is for a task whose retention was removed while it ran.
         """
         if kind == CHANGED:
             return
@@ -80,7 +80,7 @@ class HistoryEvents:
             self.events.append(_new(HistoryEvent, fields))
 
     def attach_journal(self, logs: TaskLogs) -> None:
-        """Add the journal of its task to the last event, unless that ends only an attempt."""
+        """Attach a task's journal to the last event, unless that event ends only an attempt."""
         event = self.events[-1]
         if logs.journal.end and event.kind not in _ENDS_ATTEMPT_ONLY:
             self.events[-1] = event._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))

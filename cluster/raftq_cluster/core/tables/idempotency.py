@@ -8,7 +8,8 @@ Each access token has its own keys; see ``record_key``. A token that does not ha
 ``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
 
 SQS clients send a key with every message and never acknowledge it. So a record with the fingerprint ``DEDUPLICATE`` has
-no outcome, and expires at a full second. Those of one token and second are then equal, and share one object.
+no outcome, and expires at a full second. All such records with the same token and second are then equal, and share one
+object.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -45,12 +46,15 @@ FINGERPRINT_BYTES: Final = 8
 
 _STAR: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
-_SHARED_RECORD_BYTES: Final = 130  # the same for a record that keys share
+_SHARED_RECORD_BYTES: Final = 130  # the estimate per key if several keys share one record
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 def record_key(key: str, token: str) -> str:
-    """Return what a token's idempotency key is stored under. It survives a change of the token's permissions."""
+    """Return the storage key for an access token's idempotency key.
+
+    It stays the same when the token's permissions change.
+    """
     return f"{key} {token.removeprefix(UNLIMITED)}" if token else key
 
 
@@ -110,7 +114,7 @@ class IdempotencyTable:
         # The distinct ``DEDUPLICATE`` records of the last block.
         self._shared: dict[IdempotencyRecord, IdempotencyRecord] = {}
         self.size_bytes = 0
-        self.bytes_by_token: dict[bytes, int] = {}  # of the tokens that have a quota
+        self.bytes_by_token: dict[bytes, int] = {}  # only access tokens that have a quota
 
     def __len__(self) -> int:
         return len(self._block_of)
@@ -137,10 +141,11 @@ class IdempotencyTable:
         return None
 
     def _over_share(self, operation: Operation, header: RequestHeader) -> Refused | None:
-        """Check a token's share of a node's memory for keys. ``MAX_KEY_BYTES`` is too high for a small node.
+        """Return a refusal if an access token exceeds its share of the node's memory for idempotency keys.
 
-        A token's keys can take as much as is still free, so half. Its work in progress gets three quarters, and always
-        1/256.
+        This check protects small nodes, for which ``MAX_KEY_BYTES`` is too high. For new work, a token may use as much
+        memory as is still free, so at most half. For work in progress, it may use three times the free memory, and
+        always at least 1/256 of the total.
         """
         max_bytes = Ceilings(*header.ceilings).max_key_bytes
         if max_bytes is None:

@@ -22,18 +22,21 @@ _by_last_seq = attrgetter("last_seq")
 
 
 class Failure(NamedTuple):
-    """What the dependents of a task must know of its unsuccessful end. The task may be deleted or requeued since."""
+    """A record of a task's unsuccessful end, for its dependents. It outlives a delete or requeue of the task."""
 
     id: str
-    seq: int  # of the task
-    last_seq: int  # the highest insertion number at that time; later dependents are not affected
+    seq: int  # the insertion number of the failed task
+    last_seq: int  # the highest insertion number at the failure; later dependents are not affected
     how: str  # such as "was deleted"
     key_queue: str
     key: str
 
 
 def need_name(task: Task) -> str:
-    """Return a task's name in ``needs``. With only its id, a later task with that id would be kept too."""
+    """Return the name of a task in the field ``needs``.
+
+    It includes the creation time, so that a later task with the same id is not kept by mistake.
+    """
     return f"{task.id}@{task.created}"
 
 
@@ -43,19 +46,20 @@ class JobLinks:
     __slots__ = ("_ended_heap", "budget", "dependents", "ended", "failures", "needed")
 
     def __init__(self) -> None:
-        self.dependents: dict[
-            str, dict[str, Task]
-        ] = {}  # awaited id -> dependent's id -> dependent
+        # Awaited id -> dependent's id -> dependent.
+        self.dependents: dict[str, dict[str, Task]] = {}
         # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
         self.budget = 0  # how many links the current entry may still remove
-        # For some ids in ``ended``, oldest first. Unlike ``dependents``, these two are stored in snapshots.
+        # The failures of the tasks in ``ended`` that did not succeed, oldest first. Unlike ``dependents``, ``ended``
+        # and ``failures`` are stored in snapshots.
         self.failures: dict[str, list[Failure]] = {}
-        self.needed: dict[str, int] = {}  # by ``need_name``, how many unfinished tasks need a task
+        # ``need_name`` of a task -> the number of unfinished tasks that need its result.
+        self.needed: dict[str, int] = {}
 
     def count_needs(self, task: Task, sign: int) -> None:
-        """Add the ``needs`` of a task, unless it has ended; with a ``sign`` of -1, undo that."""
+        """Count the results that an unfinished task needs in ``needed``; with a ``sign`` of -1, undo that."""
         for name in () if task.has_ended() else needs_of(task.shared.optional).split():
             if count := self.needed.pop(name, 0) + sign:
                 self.needed[name] = count
@@ -83,7 +87,10 @@ class JobLinks:
         self.failures.setdefault(failure.id, []).append(failure)
 
     def failure_for(self, id_: str, dependent: Task) -> Failure | None:
-        """Return the failure of the task that a dependent's link to ``id_`` means, if it has failed."""
+        """Return the failure of the task ``id_`` that ``dependent`` waits for, or None.
+
+        Ids can be reused, so insertion numbers select the right failure.
+        """
         failures = self.failures.get(id_, [])
         position = bisect_left(failures, dependent.seq, key=_by_last_seq)
         if position < len(failures) and failures[position].seq < dependent.seq:

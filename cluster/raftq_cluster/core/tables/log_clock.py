@@ -4,7 +4,8 @@
 class LogClock:
     """A copy of ``State.now_ms`` that is 0 during a restore.
 
-    Snapshots do not store the times that are read from it. So these differ between nodes, and only queries may use them.
+    Snapshots do not store timestamps taken from this clock. They can differ between nodes, so only queries may use
+    them.
     """
 
     __slots__ = ("now_ms",)

@@ -52,7 +52,7 @@ class NumberedQueues:
         return next_serial, made_by_taskq
 
     def fold(self) -> None:
-        """Fold the oldest queues beyond ``MAX_KEPT``. ``State`` calls this when it deletes expired data."""
+        """Merge the oldest queues beyond ``MAX_KEPT`` into the hashed slots of ``first_serials``."""
         for _ in range(min(MAX_FOLDS_PER_ENTRY, len(self.kept) - MAX_KEPT)):
             self.fold_queue(next(iter(self.kept)))
 

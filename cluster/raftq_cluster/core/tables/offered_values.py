@@ -1,4 +1,7 @@
-"""The large values that are in memory, which the backend may move to disk. In no snapshot; it differs between nodes."""
+"""Track the large in-memory values that the backend may move to disk.
+
+This table differs between nodes, and snapshots do not contain it.
+"""
 
 from collections import deque
 from typing import Final, TypeAlias
@@ -10,7 +13,7 @@ from raftq_cluster.core.tables.task_logs import Chunk
 
 
 class SideValue:
-    """Stands for one of the ``SIDE_VALUES`` of a task, so that the backend can treat it like a value."""
+    """A handle for a task's job header or result, so that the backend can treat it like a task's value."""
 
     __slots__ = ("name", "task")
 
@@ -28,7 +31,8 @@ class SideValue:
 
     @value.setter
     def value(self, value: Value) -> None:
-        shared = self.task.shared  # no other task has it, because it has optional fields
+        # Safe to change in place: tasks with a job header or result do not share this object.
+        shared = self.task.shared
         shared.optional = with_fields(shared.optional, **{self.name: value})
 
 
@@ -38,7 +42,7 @@ def side_value_id(task_id: str, name: str) -> str:
 
 
 Holder: TypeAlias = Task | Chunk | SideValue
-"""What has a value that can be on disk. Each has an ``id`` and a ``value``."""
+"""An object whose value can be moved to disk. It has an ``id`` and a ``value``."""
 
 NEVER: Final = 2**40  # a size that no value has
 # Counted for each value in addition to its length, so that their number is limited too.
@@ -46,7 +50,10 @@ OFFER_BYTES: Final = 64
 
 
 class OfferedValues:
-    """Values with their holders, oldest first. A holder may have been deleted since, or have another value."""
+    """The values that may be moved to disk, with their owners, oldest first.
+
+    An entry can be stale: its owner may have been deleted or have a new value.
+    """
 
     __slots__ = ("_offers", "min_bytes", "size_bytes")
 

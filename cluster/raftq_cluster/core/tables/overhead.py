@@ -1,7 +1,8 @@
 """Estimate the memory that the state takes beyond its values and ``TASK_BYTES`` for each task.
 
 A task that has run, or has a key, an error or a group of its own, needs further objects and index entries. Only the
-node's admission uses the estimate, so it is in no snapshot or hash. ``scripts/bench memory`` measures each size.
+node's admission control uses the estimate, so it is in no snapshot or hash. ``scripts/bench memory`` measures each
+size.
 """
 
 from typing import Final
@@ -9,38 +10,41 @@ from typing import Final
 from raftq_cluster.core.field_types import expires_ms_of, key_of
 from raftq_cluster.core.tables.task_fields import SharedFields, has_only_common_keep
 
-# Of a task.
-WORK_BYTES: Final = 220  # it was claimed or changed
+# The overhead per task. Each size is added if the condition beside it holds.
+WORK_BYTES: Final = 220  # the task was claimed or changed
 REFERENCE_BYTES: Final = 80  # its value is on disk
-BLOCKED_BYTES: Final = 350  # it has links
-LOGS_BYTES: Final = 520  # it has logs
-WORKFLOW_BYTES: Final = 12  # it is in the index of workflows
+BLOCKED_BYTES: Final = 350  # the task has dependencies
+LOGS_BYTES: Final = 520  # the task has logs
+WORKFLOW_BYTES: Final = 12  # the task is in the index of workflows
 CHUNK_BYTES: Final = 180  # for each chunk of its logs, in memory or on disk
-_SHARED_FIELDS_BYTES: Final = 120  # it has any of the fields of ``SharedFields``
+_SHARED_FIELDS_BYTES: Final = 120  # the task sets any field of ``SharedFields``
 _OPTIONAL_BYTES: Final = 220
 _KEY_BYTES: Final = 280
 _EXPIRY_BYTES: Final = 250
 _ERROR_BYTES: Final = 130
-# One character outside ASCII makes a string take two or four bytes for each, and encoding it keeps a copy.
+# A string with any non-ASCII character can take two or four bytes per character, and Python caches its UTF-8 encoding.
 _WIDE_TEXT_FACTOR: Final = 3
 
-# Of what tasks can share.
+# The overhead of objects that do not belong to a single task.
 QUEUE_BYTES: Final = 1_870
 GROUPED_QUEUE_BYTES: Final = 1_400  # in addition, once the queue has had a task with a group
-GROUP_BYTES: Final = 1_200  # with the index of an order
+GROUP_BYTES: Final = 1_200  # a group, including the sorted index of its ready tasks
 DEBT_BYTES: Final = 250  # a group without tasks that has had more than its share; see ``shares``
 PAUSE_BYTES: Final = 700
 PLAN_BYTES: Final = 400
 AWAITED_BYTES: Final = 250  # a task that others wait for
 FAILURE_BYTES: Final = 750  # an error in the list of failures
-SECTION_BYTES: Final = 600  # of the index of workflows; a function has up to four
-TIMER_BYTES: Final = 300  # a second in which tasks arrive
-DOC_SET_BYTES: Final = 250  # beyond ``docs.SET_BYTES``
+SECTION_BYTES: Final = 600  # a section of the workflow index; a function has several
+TIMER_BYTES: Final = 300  # a timer bucket, which covers about one second
+DOC_SET_BYTES: Final = 250  # a doc set, in addition to ``docs.SET_BYTES``
 NAMESPACE_BYTES: Final = 600
 
 
 class Overhead:
-    """The part of the estimate that cannot be derived from the sizes of the tables. A state shares it with its queues."""
+    """A counter for the memory overhead that cannot be derived from table sizes.
+
+    The state and its queues share one instance.
+    """
 
     __slots__ = ("size_bytes",)
 

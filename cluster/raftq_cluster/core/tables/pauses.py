@@ -11,10 +11,10 @@ from raftq.wire.names import prefix_of
 from raftq_cluster.core.outcomes import Pause
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
-# Of pauses, and likewise of snoozes: how many there can be, and how many of them in one prefix.
+# The maximum number of pauses, in total and per prefix. The same limits apply separately to snoozes.
 MAX_PAUSES: Final = 100_000
 MAX_PREFIX_PAUSES: Final = 10_000
-_ALL_PREFIXES: Final = " "  # is in no name
+_ALL_PREFIXES: Final = " "  # the key for the total in ``_counts``; no real prefix contains a space
 
 
 def _key(queue: str, group: str | None, is_snooze: bool) -> str:
@@ -22,18 +22,18 @@ def _key(queue: str, group: str | None, is_snooze: bool) -> str:
 
 
 class PauseTable:
-    """All pauses and snoozes. A row holds until it is removed, even if its time has passed."""
+    """All pauses and snoozes. A row stays in effect until it is removed, even if its end time has passed."""
 
     __slots__ = ("_counts", "_ends", "by_queue", "size")
 
     def __init__(self) -> None:
         self.by_queue: dict[str, dict[str, Pause]] = {}  # queue -> key -> row
         self.size = 0
-        self._ends = Deadlines()  # by key, of the rows that have an end
+        self._ends = Deadlines()  # the end time of each row that has one, by key
         self._counts: dict[tuple[str, bool], int] = {}  # by prefix and ``is_snooze``
 
     def get(self, queue: str, group: str | None, *, is_snooze: bool) -> Pause | None:
-        """Return the pause or the snooze of a group, or with a ``group`` of None, of the whole queue."""
+        """Return the pause or snooze of a group. If ``group`` is None, return that of the whole queue."""
         rows = self.by_queue.get(queue)
         return None if rows is None else rows.get(_key(queue, group, is_snooze))
 

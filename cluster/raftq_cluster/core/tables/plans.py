@@ -1,4 +1,4 @@
-"""The plans of groups: limits for one group of one queue, in place of those that the queue has for each group.
+"""Store plans. A plan gives one group of a queue its own limits, which override the queue's per-group limits.
 
 Like a pause, a plan is independent of tasks. No task carries a limit, so a change applies to the waiting tasks at once.
 """

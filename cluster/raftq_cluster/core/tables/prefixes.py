@@ -30,19 +30,18 @@ def can_match(pattern: str, prefix: str) -> bool:
 
 
 class PrefixRow(NamedTuple):
-    """What one shard knows about a prefix. Of the rows in all shards, the one with the highest epoch is current."""
+    """One shard's view of a prefix. If shards disagree, the row with the highest epoch is current."""
 
     prefix: str
-    epoch: (
-        int  # raised when a move starts, and again when it is decided; so it is odd during the copy
-    )
+    # The epoch is raised when a move starts, and again when it is decided. So it is odd during the copy.
+    epoch: int
     phase: str
     owner: str  # the shard that owns the prefix in this epoch
-    target: str = ""  # the shard to which it is copied
+    target: str = ""  # the shard to which the prefix is being copied
     since_ms: int = 0  # when the move started; in ``OWNED``, when it ended
     grace_until_ms: int = 0  # leases from before ``since_ms`` last at least until then
     attempt: int = 0  # identifies the copy that is being received
-    parts: int = 0  # received so far
+    parts: int = 0  # the number of parts of the copy received so far
     tasks: int = 0
     failure: str = ""  # why the last move was cancelled
 
@@ -91,11 +90,14 @@ class PrefixTable:
         return bool(self.away) and prefix_of(name) in self.away
 
     def readable(self, names: Iterable[str]) -> Iterable[str]:
-        """Return the names without those that are away. The result is lazy."""
+        """Lazily filter out the names that belong to another shard."""
         return (name for name in names if not self.is_away(name)) if self.moving else names
 
     def lease_end_ms(self, queue: str, granted_ms: int, now_ms: int) -> int:
-        """Return until when a move extends a lease, because its holder could not renew it. 0 if it does not."""
+        """Return the time until which a prefix move extends a lease, or 0.
+
+        Leases are extended because their holders cannot renew them during the move.
+        """
         row = self.get(prefix_of(queue))
         if row.phase != OWNED:
             return now_ms + LEASE_STEP_MS

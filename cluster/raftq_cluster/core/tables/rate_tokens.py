@@ -19,8 +19,9 @@ from raftq_cluster.core.tables.rates import Rate
 from raftq_cluster.core.tables.settings import SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
-MAX_KEPT: Final = 100_000  # empty queues and groups whose used tokens are remembered at most
-_LARGE_DIVISOR: Final = 100  # a prefix with more than 1/100 of them loses its own first
+MAX_KEPT: Final = 100_000  # the maximum number of token buckets of empty queues and groups
+# When the table is full, a prefix with more than 1/100 of ``MAX_KEPT`` buckets is evicted from first.
+_LARGE_DIVISOR: Final = 100
 _MAX_STEPS: Final = 1_000  # due items that one entry takes from each table (about 1 ms of work)
 
 
@@ -60,7 +61,7 @@ class RateLimits:
         # Empty queue or group -> the time at which its bucket is full again. Its ``empty_at_us`` is the extra number of
         # ``Deadlines``, which the other two tables do not use.
         self._buckets = Deadlines()
-        # Derived from it: the same times by prefix, and an ordered set of the prefixes that have many.
+        # Indexes of ``_buckets``: its times by prefix, and an ordered set of the prefixes that have many buckets.
         self._by_prefix: dict[str, Deadlines] = {}
         self._large: dict[str, None] = {}
         # Queue with ready tasks -> time of its next token, or of its next batch. See ``update_waiting``.
@@ -87,7 +88,10 @@ class RateLimits:
             self.waiting.remove(queue.name)
 
     def advance(self, settings: SettingsTable, now_ms: int) -> Iterator[str]:
-        """Let time pass, and yield some waiting queues whose token is available. Iterating removes them."""
+        """Drop refilled token buckets, and yield the waiting queues whose next token is due.
+
+        Iterating removes those queues from ``waiting``. The work per call is limited.
+        """
         buckets = self._buckets
         for _ in range(_MAX_STEPS):
             # Above ``MAX_KEPT``, forget buckets that have not refilled yet, which gives them all their tokens early.
@@ -104,7 +108,7 @@ class RateLimits:
                 self.store_bucket(name, empty_at_us, rate.full_ms(empty_at_us))
                 continue
             self._remove_bucket(name)
-            if is_overfull and name in self.throttled:  # it has all its tokens now
+            if is_overfull and name in self.throttled:  # the evicted group has all its tokens again
                 self.throttled.put(name, now_ms)
         return self.waiting.take_due(now_ms, _MAX_STEPS)
 
@@ -141,7 +145,7 @@ class RateLimits:
         return self._buckets.number_of(name)
 
     def has_buckets(self) -> bool:
-        """Return whether any used tokens are remembered. They can outlast their rate."""
+        """Return whether any token bucket is stored. A bucket can remain after its rate limit was removed."""
         return len(self._buckets) > 0
 
     def groups(self) -> list[str]:

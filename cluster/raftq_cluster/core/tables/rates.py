@@ -26,11 +26,14 @@ class Rate(NamedTuple):
         return min((now_ms * 1_000 - empty_at_us) // self.spacing_us, self.capacity)
 
     def is_bottleneck(self, empty_at_us: int, now_ms: int) -> bool:
-        """Return whether claims keep up with the tokens: at most half a bucket of them, rounded up, is unused."""
+        """Return whether the rate limits the throughput: the bucket is at most half full, rounded up."""
         return (now_ms * 1_000 - empty_at_us) // self.spacing_us <= (self.capacity + 1) // 2
 
     def is_underused(self, empty_at_us: int, now_ms: int) -> bool:
-        """Return whether over half a bucket is unused, and over 1.1 tokens, so that a claim's latency does not count."""
+        """Return whether the bucket is more than half full.
+
+        It must also have more than 1.1 tokens, so that the normal latency of a claim does not look like underuse.
+        """
         return 10 * (now_ms * 1_000 - empty_at_us) > max(5 * self.capacity, 11) * self.spacing_us
 
     def consume(self, empty_at_us: int, now_ms: int) -> int:

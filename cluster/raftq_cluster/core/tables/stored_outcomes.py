@@ -48,7 +48,7 @@ _SETS: Final = _Shape(outcomes.SetRow)
 _POSTED: Final = _Shape(outcomes.Posted)
 _LOST: Final = _Shape(outcomes.LostTask)
 
-# The kinds that code refers to.
+# The outcome kinds that need a name. The others appear only as numbers in ``OUTCOMES``.
 CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
@@ -65,7 +65,7 @@ OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     8: (outcomes.DocsClaimed, (_SETS, _DOCS)),
     REPLAYED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
 }
-_ONLY_DELETES: Final = (MODIFIED, (), 0)  # packed: no rows, and no size
+_ONLY_DELETES: Final = (MODIFIED, (), 0)  # the packed outcome of a modification that only deletes
 _KINDS: Final = {type_: (kind, shapes) for kind, (type_, shapes) in OUTCOMES.items()}
 
 
@@ -81,7 +81,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
             return MODIFIED, (_stored_task(row, len(row.optional)),), _ROW_BYTES + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
         row = outcome.tasks[0]
-        return CLAIMED, (_stored_task(row, len(row.optional)),), _ROW_BYTES  # it has no ``after``
+        # A claimed task has no ``after`` to add to the size.
+        return CLAIMED, (_stored_task(row, len(row.optional)),), _ROW_BYTES
 
     kind, shapes = _KINDS[type(outcome)]
     if kind == REFUSED:
@@ -102,7 +103,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
-    while kind == MODIFIED and not fields[-1]:  # most have no docs
+    # Drop trailing empty fields, since most modifications have no docs.
+    while kind == MODIFIED and not fields[-1]:
         fields.pop()
     return kind, tuple(fields), size_bytes
 
@@ -143,7 +145,7 @@ def unpack_outcome(kind: int, fields: Fields) -> Outcome:
         return outcomes.Refused(
             code, detail, tuple(map(_unpack_failed_part, parts)), limit_name, limit
         )
-    if kind == MODIFIED:  # it may lack trailing fields
+    if kind == MODIFIED:  # ``pack_outcome`` drops trailing empty fields
         shapes = shapes[: len(fields)]
     rows = [_unpack(shape, packed) for shape, packed in zip(shapes, fields, strict=True)]
     if type_ is outcomes.Settled:

@@ -12,29 +12,29 @@ from raftq_cluster.core.tables.queue import Task
 
 
 class TaskKeys:
-    """The latest use of each key, and the replaced uses that are still running."""
+    """An index of the latest task with each key, and of the replaced tasks that are still running."""
 
     __slots__ = ("latest_by_key", "running_by_key", "runs_by_schedule")
 
     def __init__(self) -> None:
         self.latest_by_key: dict[tuple[str, str], Task] = {}
-        self.running_by_key: dict[tuple[str, str], dict[str, Task]] = {}  # the replaced ones, by id
-        self.runs_by_schedule: dict[
-            str, dict[str, Task]
-        ] = {}  # those in their function's queue, by id
+        # The replaced tasks that have not ended: (queue, key) -> id -> task.
+        self.running_by_key: dict[tuple[str, str], dict[str, Task]] = {}
+        # The scheduled runs that are still in their function's queue: schedule -> id -> task.
+        self.runs_by_schedule: dict[str, dict[str, Task]] = {}
 
     def latest(self, queue: str, key: str) -> Task | None:
-        """Return the latest use of a key, or None if that task is deleted."""
+        """Return the latest task with a key, or None if there is none."""
         return self.latest_by_key.get((queue, key))
 
     def still_running(self, queue: str, key: str) -> tuple[str, ...]:
-        """Return the sorted ids of the replaced uses of a key that have not ended."""
+        """Return the sorted ids of the replaced tasks with a key that have not ended."""
         return tuple(sorted(self.running_by_key.get((queue, key), ())))
 
     def uses(self, queue: str, key: str) -> list[Task]:
-        """Return the replaced uses of a key that still run, oldest first, and then the latest.
+        """Return the tasks with a key: the replaced ones that still run, oldest first, and then the latest.
 
-        The first is the *current* use, which a request by key addresses.
+        A request that names the key addresses the first task of this list.
         """
         replaced = self.running_by_key.get((queue, key), {}).values()
         running = sorted([it for it in replaced if not it.is_cancelled()], key=attrgetter("seq"))
@@ -42,11 +42,11 @@ class TaskKeys:
         return running if latest is None else [*running, latest]
 
     def is_in_use(self, queue: str, key: str) -> bool:
-        """Return whether a key has a latest use, or a replaced one that has not ended."""
+        """Return whether a task holds a key. A replaced task counts until it has ended."""
         return (queue, key) in self.latest_by_key or (queue, key) in self.running_by_key
 
     def conflicts(self, optional: tuple[Any, ...]) -> bool:
-        """Return whether a task with these ``OptionalFields`` would be a second latest use of its key."""
+        """Return whether a task with these ``OptionalFields`` claims a key that another task already holds."""
         return scoped_key_of(optional) in self.latest_by_key and not is_replaced(optional)
 
     def add(self, task: Task) -> None:

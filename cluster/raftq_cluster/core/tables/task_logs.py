@@ -3,12 +3,13 @@
 A log has the records with the positions ``start <= position < end``. Records are added at the end and trimmed at the
 start, so a position is never used twice. ``core.log_records`` has their format.
 
-New records collect in the log's *tail*. At ``SEAL_BYTES``, and when the task ends, the tail becomes an immutable *chunk*,
-which the backend may move to disk like a task's value. A typical record is too small to be worth that on its own. The
-boundaries of chunks are state, but their place is not, so the state machine never reads a chunk. Hence a trim frees a
-chunk only with its last record.
+New records collect in the log's *tail*. At ``SEAL_BYTES``, and when the task ends, the tail becomes an immutable
+*chunk*, which the backend may move to disk like a task's value. A typical record is too small to be worth that on its
+own. The boundaries of chunks are replicated state, but each node decides which chunks are on disk, so the state machine
+never reads a chunk. Hence a trim frees a chunk only with its last record.
 
-Only the methods of ``State`` may change these objects, because they also count the bytes and copy for snapshots.
+Only the functions in ``transitions/owned_logs`` may change these objects, because they also count the bytes and copy
+for snapshots.
 """
 
 from bisect import bisect_right
@@ -25,7 +26,7 @@ MAX_STATUS_BYTES: Final = 32 * 1024
 STREAM_KEEP_MS: Final = 300_000  # the least time for which an ended task with a stream is kept
 
 _NAME_BYTES: Final = 60  # the memory of a string without its characters
-_MAX_DIGITS: Final = 20  # of a position
+_MAX_DIGITS: Final = 20  # the maximum length of the position in a chunk's id
 _by_start: Final = attrgetter("start")
 
 
@@ -90,7 +91,10 @@ class Log:
         self.tail = b""
 
     def index_of(self, position: int) -> int:
-        """Return the index of the chunk with a position of at least ``start``, or ``len(chunks)`` if it is in none."""
+        """Return the index of the chunk that contains ``position``, or ``len(chunks)`` if it is beyond all chunks.
+
+        ``position`` must be at least ``start``.
+        """
         if position >= self.tail_start:
             return len(self.chunks)
         return bisect_right(self.chunks, position, key=_by_start) - 1
@@ -151,8 +155,9 @@ class TaskLogs:
         self.stream_bytes = 0
         self.status = b""  # JSON that the holder has set; b"" if there is none
         self.cancel_end = 0  # the position after the last cancellation in the inbox
-        self.only_signals: tuple[str, ...] | None = None  # that of the last ``Append``
-        # Of all of the above, and the part of that on disk. So moving a task does not visit its chunks.
+        self.only_signals: tuple[str, ...] | None = None  # the signal filter of the last ``Append``
+        # The total size of the logs, the status and the signal filter, and the part of it that is on disk. With these
+        # totals, moving a task need not visit its chunks.
         self.size_bytes = self.stored_bytes = 0
 
     def log(self, name: str) -> Log:
@@ -214,7 +219,10 @@ class TaskLogs:
         return chunk
 
     def start_of_newest(self, min_bytes: int) -> int:
-        """Return the last boundary of a chunk after which the stream has ``min_bytes``, or else its start."""
+        """Return the latest chunk boundary at which a trim leaves at least ``min_bytes`` of the stream.
+
+        For a shorter stream, return its start.
+        """
         size_bytes = self.stream_bytes
         for chunk in self.stream.chunks:
             size_bytes -= len(chunk.value)

@@ -22,13 +22,16 @@ def is_worker_queue(queue: str) -> bool:
 def is_dead_lettered(role: Role, origin: str) -> bool:
     """Return whether a task with this ``origin`` is dead-lettered, given the role of its queue.
 
-    Workers and SQS can use any queue for that. So a task is also dead-lettered if an error has moved it.
+    Workers and SQS can use any queue as a dead-letter queue. So a task is also dead-lettered if an error has moved it.
     """
     return role == "dead_letter" or (origin != "" and role != "done")
 
 
 def has_holder(task: TaskRow) -> bool:
-    """Return whether a task has a lease, which may have expired. At version 0, its claimant has only inserted it."""
+    """Return whether a task has a lease, which may have expired.
+
+    At version 0 there is no lease: the claimant is only the client that inserted the task.
+    """
     return task.claimant != "" and task.version > 0
 
 

@@ -4,12 +4,13 @@ from typing import Final, NamedTuple
 
 # How long an upload waits for its next part or its operation. A node gives up on a log entry much sooner.
 UPLOAD_MS: Final = 60_000
-# Of all uploads. A node has one in progress, so only abandoned ones can reach this. Beyond it, the oldest are dropped.
+# The maximum total size of all uploads, beyond which the oldest are dropped. Each node sends one upload at a time, so
+# only abandoned uploads can reach this limit.
 MAX_UPLOAD_BYTES: Final = 256 * 2**20
 
 
 class Upload(NamedTuple):
-    """The parts so far. Immutable, so a snapshot copies only references."""
+    """The parts of an upload that have arrived so far. Immutable, so a snapshot copies only references."""
 
     expires_at: int = 0
     size_bytes: int = 0
@@ -17,7 +18,7 @@ class Upload(NamedTuple):
 
 
 class UploadTable:
-    """Uploads by id, in the order of their last parts, and so of their expiry."""
+    """Uploads by id, ordered by the arrival of their latest part, which is also the order in which they expire."""
 
     __slots__ = ("by_id", "size_bytes")
 
@@ -35,7 +36,7 @@ class UploadTable:
         return True
 
     def take(self, id_: str) -> Upload:
-        """Remove and return an upload. An unknown one is empty."""
+        """Remove and return an upload. For an unknown id, return an empty upload."""
         upload = self.by_id.pop(id_, Upload())
         self.size_bytes -= upload.size_bytes
         return upload

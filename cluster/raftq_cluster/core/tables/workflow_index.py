@@ -1,9 +1,9 @@
 """Index workflows by function and age, so that a page of their list costs the same however many there are.
 
 The index is derived from the tasks, so snapshots do not contain it, and no operation reads it. Each workflow is in one
-*section* of its function: that of its queue's role, or ``AWAITS_SIGNAL`` if its status names signals, or ``AWAITS_DROPPED``
-if it has dropped one of them. So an entry takes only a pointer, and the few workflows that have failed or wait for a person
-are found without a scan of the others.
+*section* of its function: that of its queue's role, or ``AWAITS_SIGNAL`` if its status names signals, or
+``AWAITS_DROPPED`` if it has dropped one of them. So an entry takes only a pointer, and the few workflows that have
+failed or wait for a person are found without a scan of the others.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,7 +18,8 @@ from raftq_cluster.core.tables.sorted_list import SortedList
 
 AWAITS_SIGNAL: Final = "awaits_signal"
 AWAITS_DROPPED: Final = "awaits_dropped"
-# Fields of ``raftq.wire.journal.entries.Waits``. A status can have these bytes elsewhere, so a reader must decode it.
+# Byte patterns that find fields of ``raftq.wire.journal.entries.Waits`` in a status without parsing it. They can match
+# elsewhere too, so a reader must decode the status to be sure.
 _SIGNALS_FIELD: Final = b'"signals":'
 DROPPED_FIELD: Final = b'"dropped":['
 

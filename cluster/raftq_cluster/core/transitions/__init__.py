@@ -1,5 +1,5 @@
 """State transitions that several handlers share. They check nothing: a handler calls them once its checks have passed.
 
-Begin with ``lifecycle``, which inserts, leases and deletes a task. Every other module serves one feature, and ``lifecycle``
-enters it through a guarded call that you can skip.
+Begin with ``lifecycle``, which inserts, leases and deletes a task. Every other module serves one feature, and
+``lifecycle`` calls it only for tasks that use the feature.
 """

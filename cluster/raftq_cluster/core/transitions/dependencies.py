@@ -42,7 +42,8 @@ def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
     if not own.after_needs or own.cancelled:
         return
     if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
-        return  # it has only waited for the earlier use of its key to stop
+        # The dependent waited only for the previous task with its key to stop, not to succeed.
+        return
     state.save(dependent)
     reason = f"its dependency {failure.id} {failure.how}"
     dependent.shared.optional = with_fields(own, cancelled=reason, reason_code="dependency_failed")

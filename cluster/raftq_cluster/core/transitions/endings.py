@@ -12,10 +12,11 @@ from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.transitions import owned_logs
 
 MAX_OUTCOME_CHARS: Final = 4_000  # of the error in a child's outcome
-# A task that outlasts its ``keep`` is examined again when its age has doubled, within these bounds.
+# An ended task that is still needed after its ``keep_ms`` is checked again when its age has doubled. These are the
+# bounds of that interval.
 MIN_RECHECK_MS: Final = 60_000
 MAX_RECHECK_MS: Final = 3_600_000
-# How a cancelled task has ended, by its reason code, for the reasons of its dependents.
+# Maps the reason code of a cancelled task to the phrase for its dependents: "its dependency ID has expired".
 _HOW_IT_ENDED: Final = {
     "expired": "has expired",
     "replaced": "was replaced",
@@ -27,8 +28,8 @@ _HOW_IT_ENDED: Final = {
 def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None:
     """Tell a task's dependents and its parent that it has ended. Every end passes through here, exactly once.
 
-    A task ends when it enters a queue with ``gc=0``, or is deleted from another one. It has succeeded if
-    ``is_done``, which is True for such a move and for its holder's delete, unless it is cancelled or dead-lettered.
+    A task ends when it enters a done queue (``gc=0``), or is deleted from any other queue. ``is_done`` is True for such
+    a move, and for a delete by the task's holder. The task has then succeeded, unless it is cancelled or dead-lettered.
     """
     has_dependents, is_child = (
         task.id in state.links.dependents,
@@ -37,7 +38,7 @@ def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None
     if not (has_dependents or is_child):
         return
     has_succeeded = is_done and not (task.is_cancelled() or task.is_dead_lettered())
-    if has_dependents:  # ``unblocking`` continues with them, a batch per entry
+    if has_dependents:  # ``unblocking`` processes the dependents later, a batch per entry
         state.links.end(task.id)
         if not has_succeeded:
             state.links.fail(failure_of(state, task))
@@ -69,7 +70,8 @@ def parent_of(state: State, task: Task) -> Task | None:
 def resumer_of(state: State, task: Task) -> Task | None:
     """Return the parent of a failed child workflow, as long as a requeue could resume the child from its journal.
 
-    That ends when the parent restarts, needs a fork, or ends, unless it is such a child itself.
+    The child can no longer be resumed once the parent restarts, needs a fork, or ends. The exception is an ended parent
+    that is itself a failed child which can be resumed.
     """
     fields = OptionalFields(*task.shared.optional)
     parent = state.tasks.get(fields.parent) if fields.resumed_by else None
@@ -87,7 +89,10 @@ def _run_of(state: State, parent: Task) -> int:
 
 
 def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes) -> None:
-    """Post a child's end, and remove its link. After a failure, free its key so that the parent can try again."""
+    """Send a child's outcome to its parent's inbox, and unlink the two.
+
+    After a failure, free the child's key so that the parent can try again.
+    """
     fields, parent = OptionalFields(*child.shared.optional), parent_of(state, child)
     code = text = ""
     if not has_succeeded:
@@ -100,7 +105,7 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
         can_resume = code == "failed" and child.shared.kind == WORKFLOW
         if can_resume and parent is not None and not parent.has_ended():
             state.set_fields(child, resumed_by=_run_of(state, parent))
-    if parent is not None:  # even if it has ended, because it can be requeued
+    if parent is not None:  # an ended parent gets the outcome too, because it can be requeued
         owned_logs.post(
             state,
             parent,
@@ -109,7 +114,7 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
 
 
 def free_key(state: State, task: Task) -> None:
-    """Let a new task use the key of one that has ended."""
+    """Release the key of an ended task, so that a new task can use it."""
     if key_of(task.shared.optional):
         state.set_fields(task, replaced=True)
 
@@ -117,9 +122,9 @@ def free_key(state: State, task: Task) -> None:
 def postpone_collection(state: State, task: Task) -> bool:
     """Return True if an ended task is still needed. If so, free its key and check it again later.
 
-    It is needed while an unfinished task takes its result, while its parent could resume it, and for a few minutes
-    after its stream has ended. The caller has taken it from the ready list.
-    Its version and the time of its end stay the same.
+    It is needed while an unfinished task needs its result, while its parent could resume it, and for a few minutes
+    after its stream has ended. The caller has taken it from the ready list. Its version and the time of its end stay
+    the same.
     """
     until_ms = task.modified + STREAM_KEEP_MS if owned_logs.has_stream(state, task) else 0
     if need_name(task) in state.links.needed or resumer_of(state, task) is not None:

@@ -9,7 +9,8 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
-# Faster than decoding for each event. Headers are compact JSON, in which a quote within a string follows a backslash.
+# Finds the header that turns the history off, which is faster than decoding the headers for each event. It cannot match
+# inside a string, because JSON escapes the quotes there.
 _HISTORY_OFF: Final = re.compile(f'[{{,]"{HISTORY_HEADER}":"off"'.encode())
 
 

@@ -38,7 +38,11 @@ def append_records(state: State, task: Task, records: list[LogRecord]) -> None:
 
 
 def begin_attempt(state: State, task: Task, *, is_retry: bool = True) -> None:
-    """Start the output of a new claim. If a job has emitted in its last one, mark the retry, which needs no space."""
+    """Record where the output of a new attempt begins in a task's stream.
+
+    If the previous attempt of a job has emitted output, append a ``RETRY`` marker first. No storage limit applies to
+    that marker.
+    """
     logs = state.logs_of(task.id)
     if logs.stream.end > logs.attempt_start:
         if is_retry and not state.has_journal(task):
@@ -62,7 +66,8 @@ def end_suspension(state: State, task: Task) -> None:
     """Clear the flag ``suspended`` of a task that has left the timers, if it is set."""
     shared = task.shared
     if is_suspended(shared.optional):
-        # In place, because ``set_fields`` would triple the time of an entry in which very many timers are due.
+        # Change the field in place, because ``set_fields`` would triple the time of an entry in which very many timers
+        # are due.
         state.touched.append(task.seq)
         state.save(task)
         state.overhead.size_bytes -= shared_bytes(shared)
@@ -121,7 +126,10 @@ def _seal(state: State, logs: TaskLogs, log: Log) -> None:
 
 
 def move_logs(state: State, task: Task, queue: Queue) -> None:
-    """Charge a task's logs to its next queue. If it ends there, seal them and drop its status."""
+    """Charge a task's logs to the queue that it moves to.
+
+    If that is a done queue, seal the logs and drop the task's status.
+    """
     logs = open_logs(state, task)
     task.queue = queue
     if task.has_ended():

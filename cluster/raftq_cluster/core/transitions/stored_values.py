@@ -20,7 +20,7 @@ def offer_value(state: State, holder: Holder) -> None:
 
 
 def offer_side_values(state: State, task: Task, old: OptionalTuple = ()) -> None:
-    """Do the same for a job's header and result, unless they are those of its ``old`` optional fields."""
+    """Let the backend move a job's large header and result to disk, unless they are unchanged from ``old``."""
     for name, value in side_values_of(task.shared.optional):
         is_large = len(value) >= state.offered.min_bytes
         if is_large and value is not dict(side_values_of(old)).get(name):
@@ -28,7 +28,7 @@ def offer_side_values(state: State, task: Task, old: OptionalTuple = ()) -> None
 
 
 def offer_values_from(state: State, min_bytes: int) -> None:
-    """Offer all values of at least this size, those that tasks and chunks have now and all future ones."""
+    """Let the backend move all existing and future values of at least ``min_bytes`` to disk."""
     state.offered = OfferedValues(min_bytes)
     for task in state.tasks.values():
         offer_value(state, task)
@@ -59,7 +59,7 @@ def has_value(state: State, holder: Holder, value: Value) -> bool:
 def swap_value(state: State, holder: Holder, old: Value, new: Value) -> None:
     """Replace a value by its reference or a reference by its value, if the task or chunk still has ``old``.
 
-    Snapshots in progress keep ``old``. So they name only files that existed at their start, and keep no others.
+    Snapshots in progress keep ``old``. So a snapshot refers only to value files that existed when it started.
     """
     if not has_value(state, holder, old):
         return
