@@ -100,7 +100,7 @@ class TaskRow(NamedTuple):
     def without_large_values(self, max_bytes: int) -> "TaskRow":
         """Return the row with its value, job header and result each emptied if it exceeds ``max_bytes``."""
         value = self.value if len(self.value) <= max_bytes else b""
-        large = {name: b"" for name, it in side_values_of(self.optional) if len(it) > max_bytes}
+        large = {name: b"" for name, data in side_values_of(self.optional) if len(data) > max_bytes}
         optional = with_fields(self.optional, **large) if large else self.optional
         return self._replace(value=value, optional=optional)
 

@@ -69,7 +69,10 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
     docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
     parts += [Part(namespace) for namespace, *_ in docs]
-    parts += [Part(it.queue, it.id, is_insert=True) for it in starmap(op.Insert, modify.inserts)]
+    parts += [
+        Part(insert.queue, insert.id, is_insert=True)
+        for insert in starmap(op.Insert, modify.inserts)
+    ]
     return parts
 
 

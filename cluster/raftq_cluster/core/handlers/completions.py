@@ -55,11 +55,11 @@ def run(
     requested = op.Modify(*operation)
     plain = resolved(state, requested)
     positions = {change[CHANGE_ID]: at for at, change in enumerate(requested.changes)}
-    deleted = [state.tasks[it.id].row() for it in plain.deletes[len(requested.deletes) :]]
+    deleted = [state.tasks[delete.id].row() for delete in plain.deletes[len(requested.deletes) :]]
     outcome = handler(state, plain)
     if isinstance(outcome, Refused):
         return outcome._replace(
-            failed=tuple([_as_requested(it, positions) for it in outcome.failed])
+            failed=tuple([_as_requested(part, positions) for part in outcome.failed])
         )
     assert isinstance(outcome, Modified)
     for row in outcome.changed:

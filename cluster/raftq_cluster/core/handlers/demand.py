@@ -47,7 +47,9 @@ def claimable_work(
     count, since = _new_work(state, queue, now_ms, headroom)
     if queue.groups is not None and queue.woken():
         count += queue.woken()
-        since = min([since, *[it.waiting_since(0) for it in queue.groups.next_twins(MAX_GROUPS)]])
+        since = min(
+            [since, *[twin.waiting_since(0) for twin in queue.groups.next_twins(MAX_GROUPS)]]
+        )
     return count, (min(since, now_ms) if count else None)
 
 

@@ -83,9 +83,11 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
         inserts, changes = op.inserts_and_changes(operation)
         return outcome._replace(
             inserted=_with_errors(
-                state, outcome.inserted, [op.Insert(*one).err for one in inserts]
+                state, outcome.inserted, [op.Insert(*insert).err for insert in inserts]
             ),
-            changed=_with_errors(state, outcome.changed, [_sent_error(one) for one in changes]),
+            changed=_with_errors(
+                state, outcome.changed, [_sent_error(change) for change in changes]
+            ),
         )
     return outcome
 

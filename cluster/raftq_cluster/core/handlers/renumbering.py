@@ -84,7 +84,7 @@ def is_too_costly(
             renumbered = with_dependents(state, [task])
             cost += cost_of(renumbered)
             gets_dependents = not awaited_by_earlier_items.isdisjoint(
-                [one.id for one in renumbered]
+                [other.id for other in renumbered]
             )
             if gets_dependents:
                 cost += cost_of_earlier_items

@@ -88,7 +88,7 @@ class FailureTable:
                         ids, count = newer.examples + row.examples, newer.tasks + row.tasks
                         row = newer._replace(tasks=count, first=row.first, examples=ids[:examples])
                     all_ids += [task.id for task in own]
-                    sample = [all_ids[it] for it in _sample_positions(row.tasks, sample_size)]
+                    sample = [all_ids[index] for index in _sample_positions(row.tasks, sample_size)]
                     rows[key] = row._replace(sample=tuple(sample))
                 scanned += len(batch) + _SEEK_COST
                 if scanned >= MAX_SCANNED:

@@ -48,7 +48,7 @@ class PauseTable:
     def has_room_for_all(self, rows: list[Pause]) -> bool:
         """Like ``has_room_for``, for one or more rows of the same kind and prefix."""
         is_snooze, prefix = rows[0].is_snooze, prefix_of(rows[0].queue)
-        added = [self.get(it.queue, it.group, is_snooze=is_snooze) for it in rows].count(None)
+        added = [self.get(row.queue, row.group, is_snooze=is_snooze) for row in rows].count(None)
         return not added or (
             self._counts.get((_ALL_PREFIXES, is_snooze), 0) + added <= MAX_PAUSES
             and self._counts.get((prefix, is_snooze), 0) + added <= MAX_PREFIX_PAUSES

@@ -76,10 +76,10 @@ class PrefixTable:
     def put(self, row: PrefixRow) -> None:
         self._by_prefix[row.prefix] = row
         self.rows = rows = tuple(sorted(self._by_prefix.values()))
-        self.closed = frozenset([one.prefix for one in rows if one.phase != OWNED])
-        self.away = frozenset([one.prefix for one in rows if one.phase not in (OWNED, FENCED)])
-        self.moving = tuple([one.prefix for one in rows if one.phase not in (OWNED, GONE)])
-        self.dropping = tuple([one.prefix for one in rows if one.phase == DROPPING])
+        self.closed = frozenset([row.prefix for row in rows if row.phase != OWNED])
+        self.away = frozenset([row.prefix for row in rows if row.phase not in (OWNED, FENCED)])
+        self.moving = tuple([row.prefix for row in rows if row.phase not in (OWNED, GONE)])
+        self.dropping = tuple([row.prefix for row in rows if row.phase == DROPPING])
 
     def is_closed(self, name: str) -> bool:
         """Return whether clients cannot change a queue or namespace in this shard."""

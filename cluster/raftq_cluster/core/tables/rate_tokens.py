@@ -100,7 +100,9 @@ class RateLimits:
                 break
             name = buckets.first()
             if self._large and not buckets.is_due(now_ms):
-                _, prefix = max([(len(self._by_prefix[it]), it) for it in self._large])
+                _, prefix = max(
+                    [(len(self._by_prefix[candidate]), candidate) for candidate in self._large]
+                )
                 name = self._by_prefix[prefix].first()
             rate, empty_at_us = rate_of(settings, name), buckets.number_of(name)
             if not is_overfull and rate is not None and rate.full_ms(empty_at_us) > now_ms:

@@ -37,7 +37,9 @@ class TaskKeys:
         A request that names the key addresses the first task of this list.
         """
         replaced = self.running_by_key.get((queue, key), {}).values()
-        running = sorted([it for it in replaced if not it.is_cancelled()], key=attrgetter("seq"))
+        running = sorted(
+            [task for task in replaced if not task.is_cancelled()], key=attrgetter("seq")
+        )
         latest = self.latest(queue, key)
         return running if latest is None else [*running, latest]
 
