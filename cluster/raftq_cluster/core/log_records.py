@@ -80,7 +80,8 @@ def decode(data: bytes) -> Iterator[LogRecord]:
     while offset < len(data):
         code, at, size = _HEAD.unpack_from(data, offset)
         offset += _HEAD.size
-        end, strings = offset + size, []
+        end = offset + size
+        strings = []
         if _TYPES[code] != ENTRY:
             lengths = _LENGTHS.unpack_from(data, offset)
             offset += _LENGTHS.size
@@ -115,7 +116,8 @@ def count_valid(data: bytes, log: str) -> int:
     while offset + _HEAD.size <= len(data):
         code, _, size = _HEAD.unpack_from(data, offset)
         body = offset + _HEAD.size
-        offset, count = body + size, count + 1
+        offset = body + size
+        count += 1
         if offset > len(data) or code >= len(_TYPES) or LOG_OF[_TYPES[code]] != log:
             return 0
         if log != JOURNAL and (

@@ -60,7 +60,8 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     Existing tasks come first and select the shard. So if the parts span two shards, the error names the insert.
     """
     changes: Any = modify.changes
-    more, inserted = op.more_of(modify), {insert[INSERT_ID] for insert in modify.inserts}
+    more = op.more_of(modify)
+    inserted = {insert[INSERT_ID] for insert in modify.inserts}
     appends = [append for append in more.appends if append[APPEND_ID] not in inserted]
     targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims, *more.emits)
     parts = [Part("", id_) for id_, *_ in targets]

@@ -107,7 +107,8 @@ def _largest_batch(task: Task) -> int:
     If one task crashes the worker, all leases of its batch expire. So a task with several expired leases runs alone. So
     does a task that would be dead-lettered if its next lease expired.
     """
-    queue, work = task.queue, task.work
+    queue = task.queue
+    work = task.work
     expired = work.expired_leases + (1 if work.claimant and task.version else 0)
     most = queue.effective.max_expired_leases
     if expired >= SUSPECT_EXPIRED_LEASES or (most is not None and expired + 1 >= most):

@@ -86,7 +86,8 @@ def _as_requested(failed: Failed, positions: dict[str, int]) -> Failed:
 
 def resolved(state: State, operation: op.Modify) -> op.Modify:
     """Return a modification with each completion as a plain change or a further delete."""
-    changes, deletes = [], list(operation.deletes)
+    changes = []
+    deletes = list(operation.deletes)
     for change in starmap(op.Change, operation.changes):
         part = _part_for(state, operation, change) if is_completion(change) else change
         if isinstance(part, op.Delete):
@@ -131,7 +132,8 @@ def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
     """
     asked = op.ChangeOptions(*change.options)
     if change.err:
-        queue, attempt = dead_letter_queue(_home_of(row)), min(row.attempt + 1, HIGHEST_COUNT)
+        queue = dead_letter_queue(_home_of(row))
+        attempt = min(row.attempt + 1, HIGHEST_COUNT)
         return op.Change(
             change.id,
             change.version,

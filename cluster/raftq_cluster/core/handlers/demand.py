@@ -55,7 +55,8 @@ def claimable_work(
 
 def _new_work(state: State, queue: Queue, now_ms: int, headroom: int) -> _Work:
     """Return the number of claimable tasks other than started workflows, and since when they have waited."""
-    starts, count = queue.allowed_starts(now_ms), queue.eligible_count() - queue.woken()
+    starts = queue.allowed_starts(now_ms)
+    count = queue.eligible_count() - queue.woken()
     if queue.rate is not None and queue.rate.is_underused(queue.empty_at_us, now_ms):
         starts = max(starts, min(headroom, queue.free_slots()))
     wait_ms = _batch_wait_ms(queue)
@@ -79,10 +80,13 @@ def _work_of_groups(
 ) -> _Work:
     """Like ``_new_work``, but without the limits of the whole queue."""
     sample, group_count = groups.next_open_groups(MAX_GROUPS)
-    count, since, wait_ms = 0, now_ms, _batch_wait_ms(queue)
+    count = 0
+    since = now_ms
+    wait_ms = _batch_wait_ms(queue)
     for group in sample:
         if own := _claimable_in(state, queue, group, now_ms, min(headroom, group.held // 2)):
-            count, since = count + own, min(since, group.waiting_since(wait_ms))
+            count += own
+            since = min(since, group.waiting_since(wait_ms))
     if len(sample) == group_count:
         return count, since
     eligible = queue.eligible_count() - queue.woken()
@@ -98,7 +102,8 @@ def _claimable_in(
     state: State, queue: Queue, group: Group[Task], now_ms: int, headroom: int
 ) -> int:
     """Return how many tasks can be claimed from a group that is neither throttled nor at its limit."""
-    ready, size = len(group.ready), queue.batch_size_of(group.name)
+    ready = len(group.ready)
+    size = queue.batch_size_of(group.name)
     if queue.batch_per_group and due_ms(group.ready, ready, size, _batch_wait_ms(queue)) > now_ms:
         return 0
     starts = min(ready, queue.group_free_slots(group.name))

@@ -67,7 +67,8 @@ def claim_docs(state: State, operation: op.ClaimDocs) -> Outcome:
 def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
     """Return the response to a retried ``ClaimDocs``: the sets that are unchanged and whose lease has not expired."""
     with_docs = {(row.namespace, row.key) for row in outcome.docs}
-    unchanged, omit_docs = [], []
+    unchanged = []
+    omit_docs = []
     for row in outcome.sets:
         doc_set = state.docs.set_of(row.namespace, row.key)
         if doc_set is not None and doc_set.row() == row and row.at > state.now_ms:

@@ -209,7 +209,8 @@ class _SetWrites:
         """Return a set's lock at its next version: held until its lease ends, or released if that time has passed."""
         doc_set = self._store.set_of(*name)
         version = self._store.first_version if doc_set is None else doc_set.lock.version + 1
-        until_ms, now_ms = self._until_ms[name], self._now_ms
+        until_ms = self._until_ms[name]
+        now_ms = self._now_ms
         if until_ms > now_ms:
             return Lock(version, self._claimant, at=until_ms, modified=now_ms)
         return Lock(version, claimant="", at=now_ms, modified=now_ms)

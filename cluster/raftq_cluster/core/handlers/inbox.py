@@ -190,7 +190,8 @@ def backlog_refusal(
 
 def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> tuple[Posted, ...]:
     """Apply the posts of a modification. Call this last, because its other parts may end or suspend the ``tasks``."""
-    sender, code = sender_of(operation), _code_of(operation)
+    sender = sender_of(operation)
+    code = _code_of(operation)
     receipts = []
     for post, to in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         task = to if isinstance(to, Task) else state.tasks[to.id]
@@ -299,7 +300,8 @@ def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.Change
         inbox = state.logs_of(old.id).inbox
         # Compare with ``!=``, because ``seen`` can exceed the inbox's end if the store was restored from a backup.
         if inbox.end != (inbox.start if options.seen is None else options.seen):
-            suspended, new = False, new._replace(at=state.now_ms)
+            suspended = False
+            new = new._replace(at=state.now_ms)
     if suspended == was_suspended:
         return new
     return new._replace(optional=with_fields(new.optional, suspended=suspended))

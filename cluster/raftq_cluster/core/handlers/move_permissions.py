@@ -106,7 +106,8 @@ def _rewrites_dead_letter(row: TaskRow, change: op.Change, facts: Facts) -> bool
 def _of_move(
     row: TaskRow, change: op.Change, destination: str, facts: Facts, gets_logs: bool
 ) -> Iterator[tuple[int, str]]:
-    has_logs, is_child = gets_logs or facts.has_logs(row.id), owes_outcome(row.optional)
+    has_logs = gets_logs or facts.has_logs(row.id)
+    is_child = owes_outcome(row.optional)
     is_linked = has_logs or is_child or key_of(row.optional) != "" or facts.has_dependents(row.id)
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     keeps_value = change.value is None

@@ -51,7 +51,8 @@ def assemble(state: State, operation: op.Uploaded) -> Any:
     upload = state.uploads.take(id_)
     if upload.size_bytes != sum(sizes):
         return _LOST
-    reader, remaining = _Reader(upload.parts), iter(sizes)
+    reader = _Reader(upload.parts)
+    remaining = iter(sizes)
     return _map_bytes(rest, lambda _empty: reader.read(next(remaining, 0)))
 
 

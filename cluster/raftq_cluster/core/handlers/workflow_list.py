@@ -53,7 +53,8 @@ def workflows(
     rows: list[tuple[TaskRow, StatusRow]] = []
     scanned = 0
     for function in query.functions:
-        position, is_done = query.before, False
+        position = query.before
+        is_done = False
         while not (is_done or state.prefixes.is_away(function)):
             floor = _position_of_row(rows[-1]) if len(rows) == query.limit else (-1, "")
             found: list[tuple[TaskRow, StatusRow]] = []

@@ -79,13 +79,15 @@ class FailureTable:
         rows: dict[ErrorKey, Failure] = {}
         scanned = 0
         for key in keys:
-            position, all_ids = (maxsize, ""), list[str]()
+            position = (maxsize, "")
+            all_ids = list[str]()
             while batch := self._batch_before(key, position):
                 position = _time_and_id(batch[-1])
                 if own := [task for task in batch if task.shared.group == group]:
                     row = _row(key, len(own), own[-1].modified, own[:examples])
                     if (newer := rows.get(key)) is not None:
-                        ids, count = newer.examples + row.examples, newer.tasks + row.tasks
+                        ids = newer.examples + row.examples
+                        count = newer.tasks + row.tasks
                         row = newer._replace(tasks=count, first=row.first, examples=ids[:examples])
                     all_ids += [task.id for task in own]
                     sample = [all_ids[index] for index in _sample_positions(row.tasks, sample_size)]
@@ -115,7 +117,8 @@ def _sample_positions(size: int, count: int) -> list[int]:
 
 
 def _row(key: ErrorKey, count: int, first_ms: int, newest: list[Task]) -> Failure:
-    ids, example = tuple([task.id for task in newest]), first_line(newest[0].row().err)
+    ids = tuple([task.id for task in newest])
+    example = first_line(newest[0].row().err)
     return Failure(
         key.queue, key.origin, key.error, count, first_ms, newest[0].modified, ids, example
     )

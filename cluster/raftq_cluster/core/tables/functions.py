@@ -60,7 +60,8 @@ def with_defaults(
     """
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:
-        kind, applies = kind or function.kind, by < function.source
+        kind = kind or function.kind
+        applies = by < function.source
         if function.keep_ms and not keep_ms_of(optional):
             keep_ms = function.keep_ms if applies else 0
             optional = with_fields(optional, keep_ms=keep_ms, not_kept=not applies)
@@ -96,7 +97,8 @@ def declared_queue(namespace: str, key: str) -> str:
 def function_of(value: bytes) -> Function:
     """Parse the value of a function record."""
     fields = _fields_of(value)
-    pool, keep_ms = fields.get("pool"), fields.get("keep_ms")
+    pool = fields.get("pool")
+    keep_ms = fields.get("keep_ms")
     return Function(
         WORKFLOW if fields.get("kind") == "workflow" else JOB,
         # A declared 0 becomes 1 ms, because ``Function.keep_ms`` uses 0 for "not kept".

@@ -161,7 +161,9 @@ class IdempotencyTable:
         """Store an outcome under an unused key from ``record_key``."""
         own_bytes = _RECORD_BYTES
         if type(outcome) is Modified and fingerprint_and_token.startswith(DEDUPLICATE):
-            outcome, own_bytes, now_ms = Done(), _SHARED_RECORD_BYTES, now_ms - now_ms % 1_000
+            outcome = Done()
+            own_bytes = _SHARED_RECORD_BYTES
+            now_ms = now_ms - now_ms % 1_000
         kind, fields, size_bytes = pack_outcome(outcome)
         size_bytes += own_bytes + len(key)
         record = (fingerprint_and_token, now_ms + WINDOW_MS, size_bytes, kind, fields)

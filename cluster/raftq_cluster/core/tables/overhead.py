@@ -54,7 +54,8 @@ class Overhead:
 
 def shared_bytes(shared: SharedFields) -> int:
     """Return the overhead of a task's shared fields, without its links."""
-    optional, err = shared.optional, shared.err
+    optional = shared.optional
+    err = shared.err
     has_failed = bool(err or shared.origin)
     is_plain = not (has_failed or shared.attempt or shared.priority or shared.group)
     if is_plain and (not optional or has_only_common_keep(optional)):

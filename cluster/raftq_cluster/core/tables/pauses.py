@@ -47,7 +47,8 @@ class PauseTable:
 
     def has_room_for_all(self, rows: list[Pause]) -> bool:
         """Like ``has_room_for``, for one or more rows of the same kind and prefix."""
-        is_snooze, prefix = rows[0].is_snooze, prefix_of(rows[0].queue)
+        is_snooze = rows[0].is_snooze
+        prefix = prefix_of(rows[0].queue)
         added = [self.get(row.queue, row.group, is_snooze=is_snooze) for row in rows].count(None)
         return not added or (
             self._counts.get((_ALL_PREFIXES, is_snooze), 0) + added <= MAX_PAUSES
@@ -56,10 +57,8 @@ class PauseTable:
 
     def put(self, pause: Pause) -> None:
         """Add a row, or replace the one of the same kind for its group."""
-        key, rows = (
-            _key(pause.queue, pause.group, pause.is_snooze),
-            self.by_queue.setdefault(pause.queue, {}),
-        )
+        key = _key(pause.queue, pause.group, pause.is_snooze)
+        rows = self.by_queue.setdefault(pause.queue, {})
         if key not in rows:
             self._count(pause, 1)
         rows[key] = pause
@@ -70,7 +69,8 @@ class PauseTable:
 
     def remove(self, pause: Pause) -> None:
         """Remove an existing row."""
-        key, rows = _key(pause.queue, pause.group, pause.is_snooze), self.by_queue[pause.queue]
+        key = _key(pause.queue, pause.group, pause.is_snooze)
+        rows = self.by_queue[pause.queue]
         del rows[key]
         if not rows:
             del self.by_queue[pause.queue]

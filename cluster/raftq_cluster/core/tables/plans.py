@@ -51,7 +51,8 @@ class PlanTable:
             plans.pop(plan.group, None)
         if not plans:
             del self.by_queue[plan.queue]
-        added, prefix = len(plans) - before, prefix_of(plan.queue)
+        added = len(plans) - before
+        prefix = prefix_of(plan.queue)
         self.size += added
         if count := self._count_by_prefix.pop(prefix, 0) + added:
             self._count_by_prefix[prefix] = count

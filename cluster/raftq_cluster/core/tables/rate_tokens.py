@@ -104,7 +104,8 @@ class RateLimits:
                     [(len(self._by_prefix[candidate]), candidate) for candidate in self._large]
                 )
                 name = self._by_prefix[prefix].first()
-            rate, empty_at_us = rate_of(settings, name), buckets.number_of(name)
+            rate = rate_of(settings, name)
+            empty_at_us = buckets.number_of(name)
             if not is_overfull and rate is not None and rate.full_ms(empty_at_us) > now_ms:
                 # The rate was lowered meanwhile.
                 self.store_bucket(name, empty_at_us, rate.full_ms(empty_at_us))

@@ -61,7 +61,8 @@ def parse_rate(text: str, burst: int | None = None, *, is_capped: bool = False) 
     With ``is_capped``, the ``burst`` can only make the bucket smaller than its default.
     """
     count, unit = text.split("/")
-    number, unit_ms = int(count), _UNITS_MS[unit]
+    number = int(count)
+    unit_ms = _UNITS_MS[unit]
     spacing_us = (unit_ms * 1_000 + number - 1) // number
     default = max(1, number * _SECOND_MS // unit_ms)
     capacity = default if not burst or (is_capped and burst > default) else burst

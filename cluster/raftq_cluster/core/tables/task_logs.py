@@ -205,7 +205,8 @@ class TaskLogs:
         """Turn a tail, which must not be empty, into a chunk."""
         chunk = Chunk(self.id, log.name, log.tail_start, log.tail)
         log.chunks.append(chunk)
-        log.tail, log.tail_start = b"", log.end
+        log.tail = b""
+        log.tail_start = log.end
         return chunk
 
     def add_chunk(self, log: Log, start: int, end: int, value: Value) -> Chunk:

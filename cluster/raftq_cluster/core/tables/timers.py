@@ -101,7 +101,8 @@ class Timers:
             limit -= len(tasks)
             self._delete_if_empty(number)
             for task in tasks:
-                queue, old_pos = task.queue, task.pos
+                queue = task.queue
+                old_pos = task.pos
                 queue.unindex_delayed(task)
                 yield task  # if the caller adds it again, it is in ``queue.waiting`` twice for a moment
                 queue.waiting.remove(old_pos)

@@ -54,4 +54,5 @@ class UploadTable:
 
     def clear(self) -> None:
         """Drop all uploads. The clients of those in progress are told to retry."""
-        self.by_id, self.size_bytes = {}, 0
+        self.by_id = {}
+        self.size_bytes = 0

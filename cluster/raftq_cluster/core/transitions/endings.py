@@ -31,10 +31,8 @@ def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None
     A task ends when it enters a done queue (``gc=0``), or is deleted from any other queue. ``is_done`` is True for such
     a move, and for a delete by the task's holder. The task has then succeeded, unless it is cancelled or dead-lettered.
     """
-    has_dependents, is_child = (
-        task.id in state.links.dependents,
-        owes_outcome(task.shared.optional),
-    )
+    has_dependents = task.id in state.links.dependents
+    is_child = owes_outcome(task.shared.optional)
     if not (has_dependents or is_child):
         return
     has_succeeded = is_done and not (task.is_cancelled() or task.is_dead_lettered())
@@ -93,7 +91,8 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
 
     After a failure, free the child's key so that the parent can try again.
     """
-    fields, parent = OptionalFields(*child.shared.optional), parent_of(state, child)
+    fields = OptionalFields(*child.shared.optional)
+    parent = parent_of(state, child)
     code = text = ""
     if not has_succeeded:
         code = (fields.reason_code or "cancelled") if fields.cancelled else "deleted"
@@ -134,7 +133,8 @@ def postpone_collection(state: State, task: Task) -> bool:
         return False
     free_key(state, task)
     state.uncount_contents(task)
-    task.at, task.work = until_ms, work_of(task.row()._replace(claimant=""), task.work.place)
+    task.at = until_ms
+    task.work = work_of(task.row()._replace(claimant=""), task.work.place)
     state.count_contents(task)
     state.add_waiting(task)
     return True
