@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.chaos import disks, html_report, report
-from tests.chaos.balancer import balanced
+from tests.chaos.balancer import load_balancer
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults.schedule import NEEDS_DISKS, plan
 from tests.chaos.guarantees import Verdict
@@ -25,7 +25,7 @@ from tests.chaos.rounds import Result, Round
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import HARNESS_ERROR
 
-SPARES: Final = 2  # places for nodes that join
+SPARE_HOSTS: Final = 2  # places for nodes that join
 USAGE_ERROR: Final = 2
 INTERRUPTED: Final = 130
 
@@ -61,7 +61,9 @@ class Run:
             self.network_name = "PostgreSQL"
             await PostgresRun(options, self._folder, self.results, say, self.timeline).run()
             return
-        hosts = [f"n{n + 1}" for n in range(options.nodes)] + [f"s{n + 1}" for n in range(SPARES)]
+        hosts = [f"n{n + 1}" for n in range(options.nodes)] + [
+            f"s{n + 1}" for n in range(SPARE_HOSTS)
+        ]
         network = await choose_network(hosts, say, proxies=options.proxies)
         self.network_name = network.name
         disks.remove_leftovers()
@@ -85,7 +87,9 @@ class Run:
             await cluster.start_all()
             watch = asyncio.create_task(cluster.watch())
             sampling = asyncio.create_task(self.timeline.sample(cluster.processes))
-            async with balanced(self._folder, network, hosts if options.balancer else ()) as urls:
+            async with load_balancer(
+                self._folder, network, hosts if options.balancer else ()
+            ) as urls:
                 await self._rounds(cluster, names, urls)
             sampling.cancel()
             watch.cancel()
@@ -96,17 +100,17 @@ class Run:
                 self._setup.counts["node starts"] = cluster.starts() if self._round else 0
                 cluster.close(keep=options.keep or not is_complete or self._has_findings())
             await network.close()
-        if names and not self._has_findings() and not any(it.faults for it in self.results):
+        if names and not self._has_findings() and not any(result.faults for result in self.results):
             self._report(f"{HARNESS_ERROR}no fault was injected; give more --minutes")
 
     def _has_findings(self) -> bool:
         return any(result.findings for result in self.results)
 
-    def _report(self, sentence: str) -> None:
+    def _report(self, finding: str) -> None:
         if self._round is not None:
-            self._round.report(sentence)
+            self._round.report(finding)
         else:  # no fault was injected yet, so the likely cause is this machine: a port in use, say
-            self._setup.findings.append(HARNESS_ERROR + sentence.removeprefix(HARNESS_ERROR))
+            self._setup.findings.append(HARNESS_ERROR + finding.removeprefix(HARNESS_ERROR))
 
     async def _rounds(self, cluster: ChaosCluster, names: list[str], urls: list[str]) -> None:
         options = self._options

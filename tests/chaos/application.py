@@ -39,7 +39,9 @@ class Call(NamedTuple):
     def faults(self, spans: Sequence[Span]) -> set[str]:
         """Return the faults of the spans that overlap the call."""
         return {
-            it.fault for it in spans if it.from_ns < self.ended_ns and it.until_ns > self.began_ns
+            span.fault
+            for span in spans
+            if span.from_ns < self.ended_ns and span.until_ns > self.began_ns
         }
 
 
@@ -107,7 +109,7 @@ class Application:
             yield f"no progress: the application still waits {WAIT_S:g} s after healing"
         elif self.exit_code:
             yield f"{HARNESS_ERROR}the application exited with code {self.exit_code}"
-        yield from self._missed_turns()
+        yield from self._scheduling_violations()
         for name, count in self.runs.items():
             if count > 1:
                 yield f"repeated work: {name} ran {count} times"
@@ -119,7 +121,7 @@ class Application:
             elif call.kind == "job" and took_s > MAX_PAUSE_S and not call.faults(excused):
                 yield f"call paused: a job during {during} took {took_s:.1f} s"
 
-    def _missed_turns(self) -> Iterator[str]:
+    def _scheduling_violations(self) -> Iterator[str]:
         """No fault excuses these. The application waits for its jobs, unless another finding has ended the round."""
         waiting = [name for name in self.enqueued if name not in self.runs]
         if waiting and self.exit_code is None:

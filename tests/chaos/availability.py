@@ -37,5 +37,7 @@ def gaps_between(ends_ns: Iterable[int], spans: Sequence[Span]) -> Iterator[Gap]
     """The same, given the times at which writes were acknowledged."""
     for before, after in pairwise(sorted(ends_ns)):
         if after - before > GAP_S * _NS:
-            on = {span.fault for span in spans if span.from_ns < after and span.until_ns > before}
-            yield Gap((after - before) / _NS, frozenset(on), before / _NS)
+            active_faults = {
+                span.fault for span in spans if span.from_ns < after and span.until_ns > before
+            }
+            yield Gap((after - before) / _NS, frozenset(active_faults), before / _NS)

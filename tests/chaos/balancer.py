@@ -35,7 +35,7 @@ def configuration(network: Network, hosts: Sequence[str], ports: dict[str, int])
 
 
 @asynccontextmanager
-async def balanced(
+async def load_balancer(
     folder: Path, network: Network, hosts: Sequence[str]
 ) -> AsyncIterator[list[str]]:
     """Run HAProxy where the clients are, and yield a URL for each app. Without ``hosts``, do nothing."""

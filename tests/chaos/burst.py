@@ -59,7 +59,7 @@ async def run_burst(url: str, jobs: int, result_bytes: int, lease_s: float) -> B
     return Burst(runs, sum(wrong), seconds)
 
 
-async def finding_of_burst(url: str, *, is_alone: bool = True) -> str:
+async def check_burst(url: str, *, is_single_fault: bool = True) -> str:
     """Run a burst in another process, and return the violation or "". Beside other faults, only wrong results count."""
     arguments = map(str, (url, _CHAOS_JOBS, _CHAOS_BYTES, _CHAOS_LEASE_S))
     process = await asyncio.create_subprocess_exec(
@@ -75,11 +75,15 @@ async def finding_of_burst(url: str, *, is_alone: bool = True) -> str:
             process.kill()
         await process.wait()
     if not output:
-        return f"call failed: a burst of large results got {errors[-500:]!r}" if is_alone else ""
+        return (
+            f"call failed: a burst of large results got {errors[-500:]!r}"
+            if is_single_fault
+            else ""
+        )
     burst = Burst(*json.loads(output))
     if burst.wrong_results:
         return f"call failed: {burst.wrong_results} large results are wrong"
-    if burst.runs > _CHAOS_JOBS and is_alone:
+    if burst.runs > _CHAOS_JOBS and is_single_fault:
         return f"repeated work: {_CHAOS_JOBS} jobs with large results ran {burst.runs} times"
     return ""
 

@@ -15,7 +15,7 @@ from typing import Final
 
 DISK_BYTES: Final = 192 << 20  # some log segments of 16 MiB, a snapshot, and room
 MIN_FREE_BYTES: Final = 48 << 20  # ``--min-disk-free-bytes``: so that a node notices in time
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _NAME: Final = "raftq-chaos-"
 
 
@@ -31,13 +31,13 @@ def remove_leftovers() -> None:
 
 def can_mount(folder: Path) -> bool:
     """Try whether a disk can be mounted here."""
-    trial = Disk(folder / "trial-disk", folder / "trial", is_mounted=True)
+    probe = Disk(folder / "trial-disk", folder / "trial", is_mounted=True)
     try:
-        trial.open()
+        probe.open()
     except (OSError, subprocess.CalledProcessError):
         return False
     finally:
-        trial.close()
+        probe.close()
     return True
 
 
@@ -49,7 +49,7 @@ class Disk:
         self._ballast = mount / "ballast"
         self.data_dir = data_dir
         self.is_mounted = is_mounted
-        self.is_put_away = False
+        self.is_archived = False
 
     def open(self) -> None:
         """Make it.
@@ -73,28 +73,28 @@ class Disk:
         shutil.rmtree(self._mount, ignore_errors=True)
         self.data_dir.unlink(missing_ok=True)
 
-    def keep(self) -> None:
+    def save_copy(self) -> None:
         """Have its files in an ordinary directory beside it, before it is closed."""
-        if not self.is_put_away:
-            shutil.copytree(self._mount / "data", self._kept(), dirs_exist_ok=True)
+        if not self.is_archived:
+            shutil.copytree(self._mount / "data", self._copy_path(), dirs_exist_ok=True)
 
-    def put_away(self) -> None:
+    def archive(self) -> None:
         """Nobody will use it again: have its files in an archive of that directory, and close it.
 
         Raises:
             OSError: there is no room for them. It stays as it is.
         """
-        archive = self._kept(".tar.gz")
+        archive = self._copy_path(".tar.gz")
         try:
             with tarfile.open(archive, "w:gz", compresslevel=1) as file:
-                file.add(self._mount / "data", self._kept().name)
+                file.add(self._mount / "data", self._copy_path().name)
         except OSError:
             archive.unlink(missing_ok=True)
             raise
-        self.is_put_away = True
+        self.is_archived = True
         self.close()
 
-    def _kept(self, suffix: str = "") -> Path:
+    def _copy_path(self, suffix: str = "") -> Path:
         return self.data_dir.with_name(f"{self.data_dir.name}-data{suffix}")
 
     def usage(self) -> tuple[int, int]:
@@ -113,7 +113,7 @@ class Disk:
         try:
             with self._ballast.open("ab", buffering=0) as file:
                 while free > 0:
-                    free -= file.write(bytes(min(_PIECE_BYTES, free)))
+                    free -= file.write(bytes(min(_CHUNK_BYTES, free)))
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise

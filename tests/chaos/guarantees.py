@@ -65,17 +65,27 @@ class Verdict(Enum):
 def guarantee_of(violation: str, guarantees: Sequence[Guarantee] = GUARANTEES) -> Guarantee:
     """Return the guarantee that a violation concerns."""
     kind = violation.partition(":")[0]
-    return next((it for it in guarantees if kind in it.kinds), guarantees[-1])
+    return next((guarantee for guarantee in guarantees if kind in guarantee.kinds), guarantees[-1])
 
 
 def violations_of(results: Sequence[Result]) -> list[str]:
     """Return the findings that are raftq's fault."""
-    return [it for result in results for it in result.findings if not it.startswith(HARNESS_ERROR)]
+    return [
+        finding
+        for result in results
+        for finding in result.findings
+        if not finding.startswith(HARNESS_ERROR)
+    ]
 
 
 def errors_of(results: Sequence[Result]) -> list[str]:
     """Return the findings that are the harness's fault."""
-    return [it for result in results for it in result.findings if it.startswith(HARNESS_ERROR)]
+    return [
+        finding
+        for result in results
+        for finding in result.findings
+        if finding.startswith(HARNESS_ERROR)
+    ]
 
 
 def verdict_of(results: Sequence[Result]) -> Verdict:

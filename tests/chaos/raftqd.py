@@ -25,12 +25,12 @@ from raftq_cluster.process_memory import tune_memory
 from tests.chaos.networks.namespaces import enter
 
 CLOCK: Final = "CHAOS_CLOCK"
-HANGS: Final = "CHAOS_HANGS"
+STALL_FILE: Final = "CHAOS_HANGS"
 MUTANT: Final = "CHAOS_MUTANT"
 NAMESPACE: Final = "CHAOS_NAMESPACE"
 OBJECTS: Final = "CHAOS_OBJECTS"
 EVENT_WINDOW: Final = "CHAOS_EVENT_WINDOW"
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _PAUSE_S: Final = 0.05
 _OFFSET: Final = struct.Struct("=q")
 
@@ -65,7 +65,7 @@ def exit_with_parent() -> None:
 
     def watch() -> None:
         while os.getppid() == parent:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         os._exit(1)
 
     threading.Thread(target=watch, daemon=True, name="parent").start()
@@ -78,33 +78,35 @@ def report_objects() -> None:
         with path.open("wb", buffering=0) as file:
             while True:
                 os.pwrite(file.fileno(), b"%12d" % sys.getallocatedblocks(), 0)
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
 
     if folder := os.environ.get(OBJECTS):
         path = Path(folder, str(os.getpid()))
         threading.Thread(target=report, args=(path,), daemon=True, name="objects").start()
 
 
-def hang_while(there: Path) -> None:
+def install_sync_stalls(stall_file: Path) -> None:
     """Let no sync of this process's disk begin while a file is there, or delay each by the seconds in that file."""
     from raftq_cluster.backends.raft.storage import runners
 
     for runner in (runners.AioRunner, runners.ThreadRunner):
         submit = runner.submit
 
-        def held(*job: Any, submit: Callable[..., None] = submit) -> None:
+        def delayed(*job: Any, submit: Callable[..., None] = submit) -> None:
             try:
-                delay_s = there.read_text()
+                delay_s = stall_file.read_text()
             except OSError:  # no such file, or no descriptor is left
                 delay_s = ""
             if delay_s:
                 asyncio.get_running_loop().call_later(float(delay_s), submit, *job)
-            elif there.exists():
-                asyncio.get_running_loop().call_later(_PAUSE_S, partial(held, *job, submit=submit))
+            elif stall_file.exists():
+                asyncio.get_running_loop().call_later(
+                    _PAUSE_S, partial(delayed, *job, submit=submit)
+                )
             else:
                 submit(*job)
 
-        runner.submit = held  # type: ignore[method-assign,assignment] # it takes the same
+        runner.submit = delayed  # type: ignore[method-assign,assignment] # it takes the same
 
 
 def main() -> None:
@@ -118,8 +120,8 @@ def main() -> None:
         time_ns = WallClock(Path(path)).shifted(time.time_ns)
         time.time_ns = time_ns
         time.time = lambda: time_ns() / 1e9
-    if path := os.environ.get(HANGS):
-        hang_while(Path(path))
+    if path := os.environ.get(STALL_FILE):
+        install_sync_stalls(Path(path))
     if size := os.environ.get(EVENT_WINDOW):
         from raftq_cluster.service.events import window
 

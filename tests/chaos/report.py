@@ -115,9 +115,9 @@ def conclusion(
     for title, found in (("violations", violations), ("harness errors", errors)):
         if found:
             findings.append(f"\n{title}: {len(found)}")
-            findings += (f"  {it[:_MAX_FINDING_LENGTH]}" for it in found[:_MAX_FINDINGS])
+            findings += (f"  {finding[:_MAX_FINDING_LENGTH]}" for finding in found[:_MAX_FINDINGS])
     counts = sum((result.counts for result in results), Counter[str]())
-    violated = Counter(guarantee_of(it, guarantees) for it in violations)
+    violated = Counter(guarantee_of(finding, guarantees) for finding in violations)
     # A finding ends its round before all checks have run, so the other guarantees have not passed.
     without_violation = "incomplete" if findings and not is_complete else "ok"
     checks = []

@@ -119,7 +119,9 @@ class Shop:
         """Fill one batch, and leave one to its ``wait``. Only the poison job may fail."""
         names = [f"{name}/{number}" for number in range(BATCH_SIZE + 1)]
         with self._app.batch():
-            poison, *jobs = [self._echo_all.enqueue(it) for it in (f"{name}/poison", *names)]
+            poison, *jobs = [
+                self._echo_all.enqueue(job_name) for job_name in (f"{name}/poison", *names)
+            ]
         with suppress(raftq.JobFailed):
             poison.result("5m")
             return False
@@ -140,8 +142,8 @@ class Shop:
         """Older jobs use up their function's rate until a newer one has run."""
         older = [f"{name}/{number}" for number in range(2)]
         with self._app.batch():
-            for it in older:
-                self._poll.enqueue(it, name)
+            for job_name in older:
+                self._poll.enqueue(job_name, name)
             self._poll.enqueue(name)
         return wait_for_runs([*older, name])
 
@@ -149,14 +151,14 @@ class Shop:
         """A slow group uses up its function's slots until a later job of another group has run."""
         slow = [f"{name}/{number}" for number in range(3)]
         with self._app.batch():
-            for it in slow:
-                self._deliver.options(group="slow").enqueue(it, name, SLOW_S)
+            for job_name in slow:
+                self._deliver.options(group="slow").enqueue(job_name, name, SLOW_S)
             self._deliver.options(group="quick", delay=SLOW_S / 2).enqueue(name)
         return wait_for_runs([*slow, name])
 
     def strict(self, name: str) -> bool:
         """In each of two groups, the job that is enqueued first becomes ready last."""
-        groups = [f"{name.rsplit(maxsplit=1)[-1]}/{it}" for it in "ab"]
+        groups = [f"{name.rsplit(maxsplit=1)[-1]}/{suffix}" for suffix in "ab"]
         with self._app.batch():
             for group in groups:
                 for position, delay_s in ((2, SLOW_S / 2), (0, 0), (1, 0)):

@@ -24,7 +24,7 @@ from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow]
 
-CLEAN = "\nPASSED: "
+PASSED = "\nPASSED: "
 
 
 def chaos(*flags: str) -> subprocess.CompletedProcess[str]:
@@ -53,29 +53,29 @@ def why_no_namespaces() -> str:
 def test_chaos_run_finds_no_violation(
     nodes: str, faults: str, why_no_namespaces: str, tmp_path: Path
 ) -> None:
-    ran = chaos("--nodes", nodes, "--minutes", bounded("0.15", "0.25"), "--seed", "4", "--faults", faults,
+    result = chaos("--nodes", nodes, "--minutes", bounded("0.15", "0.25"), "--seed", "4", "--faults", faults,
                 "--out", str(tmp_path / "out"), "--report", str(tmp_path / "report.html"))  # fmt: skip
-    assert CLEAN in ran.stdout, ran.stdout + ran.stderr
-    assert ran.returncode == 0
+    assert PASSED in result.stdout, result.stdout + result.stderr
+    assert result.returncode == 0
     network = "TCP proxies" if why_no_namespaces else "network namespaces"
-    assert f"{nodes} nodes with {network}, seed 4: 1 round" in ran.stdout
-    assert re.search(r"^ok +No schedule stops", ran.stdout, re.MULTILINE)
-    assert re.search(r"^ok +Every job gets its turn", ran.stdout, re.MULTILINE)
-    assert re.search(r"^ok +The jobs of a strict group", ran.stdout, re.MULTILINE)
+    assert f"{nodes} nodes with {network}, seed 4: 1 round" in result.stdout
+    assert re.search(r"^ok +No schedule stops", result.stdout, re.MULTILINE)
+    assert re.search(r"^ok +Every job gets its turn", result.stdout, re.MULTILINE)
+    assert re.search(r"^ok +The jobs of a strict group", result.stdout, re.MULTILINE)
     assert not (tmp_path / "out").exists()  # a good run leaves nothing
     assert "<h2>Memory (MiB)</h2>" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.weekly
 def test_chaos_run_works_with_proxies_instead_of_namespaces(tmp_path: Path) -> None:
-    ran = chaos("--proxies", "--minutes", bounded("0.1", "0.15"), "--seed", "2", "--faults",
+    result = chaos("--proxies", "--minutes", bounded("0.1", "0.15"), "--seed", "2", "--faults",
                 "isolate_leader,one_way,slow,half_open", "--out", str(tmp_path / "out"))  # fmt: skip
-    assert CLEAN in ran.stdout, ran.stdout + ran.stderr
-    assert "3 nodes with TCP proxies" in ran.stdout
+    assert PASSED in result.stdout, result.stdout + result.stderr
+    assert "3 nodes with TCP proxies" in result.stdout
 
 
 @pytest.mark.parametrize(
-    ("bug", "faults", "minutes", "sentence"),
+    ("bug", "faults", "minutes", "finding"),
     [
         ("pass_over_keys", "none", "0.05", "VIOLATION: different response"),
         # These two end at the first violation, because the diverging node stops itself.
@@ -86,21 +86,21 @@ def test_chaos_run_works_with_proxies_instead_of_namespaces(tmp_path: Path) -> N
 )
 @pytest.mark.weekly
 def test_chaos_catches_the_mutant(
-    bug: str, faults: str, minutes: str, sentence: str, tmp_path: Path
+    bug: str, faults: str, minutes: str, finding: str, tmp_path: Path
 ) -> None:
     # A run lasts for a time, not for a number of calls. If the machine lets little happen in it, a longer one follows.
     for length in (minutes, "0.6"):
         out = tmp_path / length
-        ran = chaos("--mutant", bug, "--faults", faults, "--minutes", length, "--seed", "1",
+        result = chaos("--mutant", bug, "--faults", faults, "--minutes", length, "--seed", "1",
                     "--out", str(out))  # fmt: skip
-        if sentence in ran.stdout:
+        if finding in result.stdout:
             break
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert sentence in ran.stdout
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert finding in result.stdout
     command = (
         f"scripts/chaos --seed 1 --nodes 3 --minutes {length} --faults {faults} --mutant {bug}"
     )
-    assert f"repeat the run: {command}\n" in ran.stdout
+    assert f"repeat the run: {command}\n" in result.stdout
     assert {path.name for path in out.iterdir()} >= {
         "history-1.jsonl", "n1.log", "n2.log", "n3.log", "n1-data", "n2-data", "n3-data",
     }  # fmt: skip
@@ -108,19 +108,19 @@ def test_chaos_catches_the_mutant(
 
 def test_chaos_help_needs_only_the_standard_library() -> None:
     command = [sys.executable, "-S", "-m", "tests.chaos.options", "--help"]
-    ran = subprocess.run(
+    result = subprocess.run(
         command, cwd=REPOSITORY, env={}, capture_output=True, text=True, check=True
     )
-    assert "partitions\n    split " in ran.stdout
+    assert "partitions\n    split " in result.stdout
 
 
 @pytest.mark.weekly
 def test_chaos_is_inconclusive_if_the_harness_fails(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    ran = chaos("--out", str(tmp_path / "file" / "out"))
-    assert ran.returncode == 3, ran.stdout + ran.stderr
-    assert "harness error: NotADirectoryError" in ran.stdout
-    assert ran.stdout.splitlines()[-1].startswith("INCONCLUSIVE: ")
+    result = chaos("--out", str(tmp_path / "file" / "out"))
+    assert result.returncode == 3, result.stdout + result.stderr
+    assert "harness error: NotADirectoryError" in result.stdout
+    assert result.stdout.splitlines()[-1].startswith("INCONCLUSIVE: ")
 
 
 def test_chaos_refuses_an_output_directory_that_has_files(tmp_path: Path) -> None:
@@ -141,10 +141,10 @@ def test_terminated_chaos_run_leaves_no_node_network_or_disk(tmp_path: Path) -> 
             assert line, "it ended by itself"
         assert len(processes_in(out)) == 3
         run.send_signal(signal.SIGTERM)
-        said = run.stdout.read()
-    assert "interrupted" in said
-    assert "VIOLATION" not in said
-    assert not list(namespaces.NAMED.glob(f"rq{run.pid}-*"))
+        output = run.stdout.read()
+    assert "interrupted" in output
+    assert "VIOLATION" not in output
+    assert not list(namespaces.NETNS_DIR.glob(f"rq{run.pid}-*"))
     assert str(out) not in Path("/proc/mounts").read_text()
     assert processes_in(out) == []
 
@@ -158,21 +158,21 @@ def processes_in(folder: Path) -> list[Path]:
     return found
 
 
-def test_remove_left_unmounts_disks_of_killed_run(tmp_path: Path) -> None:
+def test_remove_leftovers_unmounts_disks_of_killed_run(tmp_path: Path) -> None:
     require_mounts(tmp_path)
-    leave = (
+    script = (
         "import os, signal, sys; from pathlib import Path; from tests.chaos.disks import Disk;"
         " folder = Path(sys.argv[1]);"
         " Disk(folder / 'a disk', folder / 'data', is_mounted=True).open();"
         " os.kill(os.getpid(), signal.SIGKILL)"
     )
-    subprocess.run([sys.executable, "-c", leave, tmp_path], env=environment(), check=False)
+    subprocess.run([sys.executable, "-c", script, tmp_path], env=environment(), check=False)
     assert os.path.ismount(tmp_path / "a disk")
     disks.remove_leftovers()
     assert not os.path.ismount(tmp_path / "a disk")
 
 
-def test_disk_has_space_again_after_drain(tmp_path: Path) -> None:
+def test_disk_has_space_again_after_ballast_is_removed(tmp_path: Path) -> None:
     require_mounts(tmp_path)
     disk = disks.Disk(tmp_path / "mount", tmp_path / "data", is_mounted=True)
     disk.open()
@@ -182,7 +182,7 @@ def test_disk_has_space_again_after_drain(tmp_path: Path) -> None:
             (disk.data_dir / "file").write_bytes(bytes(1 << 20))
         disk.remove_ballast()
         (disk.data_dir / "file").write_bytes(bytes(1 << 20))
-        disk.keep()
+        disk.save_copy()
     finally:
         disk.close()
     assert (tmp_path / "data-data" / "file").stat().st_size == 1 << 20
@@ -195,7 +195,7 @@ def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
     disk.open()
     disk.fill(left_bytes=1 << 20)
     (disk.data_dir / "file").write_bytes(bytes(1 << 16))
-    disk.put_away()
+    disk.archive()
     assert str(tmp_path / "mount") not in Path("/proc/mounts").read_text()
     with tarfile.open(tmp_path / "data-data.tar.gz") as kept:
         assert kept.getmember("data-data/file").size == 1 << 16

@@ -70,7 +70,9 @@ class Timeline:
             for name, node in list(nodes().items()):
                 if node.is_running:
                     used = await asyncio.to_thread(usage, node.pid, node.data_dir)
-                    self.samples += [Sample(time.monotonic(), name, *it) for it in used.items()]
+                    self.samples += [
+                        Sample(time.monotonic(), name, *measurement) for measurement in used.items()
+                    ]
             await asyncio.sleep(_SAMPLE_S)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Collection
 
 from tests.checkers.history import DONE, REFUSED, SQL_INSERT, History
 from tests.checkers.queues import links_of
-from tests.checkers.tasks import deleted, is_made, made
+from tests.checkers.tasks import deleted_ids, is_acknowledged_write, written_rows
 from tests.workloads.text import Numbered
 
 
@@ -15,17 +15,17 @@ def evidence(history: History, limited_queue: str, undecided: Collection[str]) -
     dependents = {id_ for call in history.done("modify") for id_, _ in links_of(call)}
     for call in history.calls:
         is_numbered = call.status == DONE and isinstance(call.outcome, Numbered)
-        if is_made(call) or is_numbered:
+        if is_acknowledged_write(call) or is_numbered:
             counts["acknowledged inserts"] += len(call.tags)
             counts["acknowledged deletes"] += (
-                call.kind == "ack" if is_numbered else len(deleted(call))
+                call.kind == "ack" if is_numbered else len(deleted_ids(call))
             )
         counts["failed inserts"] += len(call.tags) if call.status == REFUSED else 0
         counts["retries"] += len(call.repeats)
         counts["ordered operations"] += call.status == DONE and call.index > 0
         counts["integer ids"] += is_numbered and call.kind == "enq"
         counts["deliveries"] += is_numbered and call.kind == "deq"
-        for row in made(call) if call.kind == "claim" else ():
+        for row in written_rows(call) if call.kind == "claim" else ():
             counts["deliveries"] += 1
             counts["leases"] += 1
             counts["dependent tasks"] += row.id in dependents

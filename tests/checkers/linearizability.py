@@ -21,33 +21,35 @@ Model = Callable[[Any, Any], Iterable[Hashable]]
 def is_linearizable(steps: Sequence[Step], start: Hashable, model: Model) -> bool | None:
     """Search for an order. None: the search was given up."""
     ordered = sorted(steps, key=lambda step: step[0])
-    must = sum(1 << place for place, step in enumerate(ordered) if step[1] < FOREVER_NS)
+    required = sum(1 << position for position, step in enumerate(ordered) if step[1] < FOREVER_NS)
     seen: set[tuple[int, Hashable]] = set()
     stack: list[tuple[int, Hashable]] = [(0, start)]
     while stack:
-        placed, state = stack.pop()
-        if placed & must == must:
+        linearized, state = stack.pop()
+        if linearized & required == required:
             return True
-        if (placed, state) in seen:
+        if (linearized, state) in seen:
             continue
-        seen.add((placed, state))
+        seen.add((linearized, state))
         if len(seen) > MAX_NODES:
             return None
-        for place in _next(ordered, placed):
-            stack += [(placed | 1 << place, after) for after in model(state, ordered[place][2])]
+        for position in _candidates(ordered, linearized):
+            stack += [
+                (linearized | 1 << position, after) for after in model(state, ordered[position][2])
+            ]
     return False
 
 
-def _next(ordered: Sequence[Step], placed: int) -> list[int]:
+def _candidates(ordered: Sequence[Step], linearized: int) -> list[int]:
     """The calls that may come next: those that began before any other unplaced one had ended."""
     first_end = min(
-        (step[1] for place, step in enumerate(ordered) if not placed >> place & 1),
+        (step[1] for position, step in enumerate(ordered) if not linearized >> position & 1),
         default=FOREVER_NS,
     )
     return [
-        place
-        for place, step in enumerate(ordered)
-        if not placed >> place & 1 and step[0] <= first_end
+        position
+        for position, step in enumerate(ordered)
+        if not linearized >> position & 1 and step[0] <= first_end
     ]
 
 
@@ -61,15 +63,15 @@ def register(state: Any, step: Any) -> Iterable[Hashable]:
         return [step[1]] if is_first or state == step[1] else []
     if step[0] == "create":
         _, value, is_done = step
-        after, may_be, may_fail = (None, value), state is None, state is not None
+        after, may_succeed, may_fail = (None, value), state is None, state is not None
     else:
         _, version, value, is_done = step
         after = (version + 1, value)
-        may_be = state is not None and state[0] in {None, version}
+        may_succeed = state is not None and state[0] in {None, version}
         may_fail = state is None or state[0] != version
     if is_done is False:
         return [state] if may_fail else []
-    return [after] if may_be else []
+    return [after] if may_succeed else []
 
 
 def small_queue(state: Any, step: Any) -> Iterable[Hashable]:

@@ -9,26 +9,27 @@ from typing import Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import TaskRow
 from tests.checkers.history import REFUSED, Call, History
-from tests.checkers.tasks import deleted, is_made, made
+from tests.checkers.tasks import deleted_ids, is_acknowledged_write, written_rows
 
 LIMITED: Final = "/few"  # the queue that has a limit on its held tasks, once it was configured
 MAX_RUNNING: Final = 2
 MAX_CLAIMS: Final = 1
 
 
-def links(history: History) -> Iterator[str]:
+def dependency_order(history: History) -> Iterator[str]:
     """A task is claimed only after those have ended that it waits for, and then it waits no longer."""
-    ends = {
+    deleted_at = {
         id_: call.index
         for call in history.calls
-        if call.attempts <= 1 and is_made(call)  # else its entry may be an earlier one
-        for id_ in deleted(call)
+        if call.attempts <= 1
+        and is_acknowledged_write(call)  # else its entry may be an earlier one
+        for id_ in deleted_ids(call)
     }
-    waits = {id_: ids for call in history.done("modify") for id_, ids in links_of(call)}
+    dependencies = {id_: ids for call in history.done("modify") for id_, ids in links_of(call)}
     for call in history.done("claim"):
-        for row in made(call):
-            for id_ in waits.get(row.id, ()):
-                if id_ in history.final_tasks or ends.get(id_, 0) > call.index:
+        for row in written_rows(call):
+            for id_ in dependencies.get(row.id, ()):
+                if id_ in history.final_tasks or deleted_at.get(id_, 0) > call.index:
                     yield f"claimed too early: {row.id} was claimed at entry {call.index}, before the end of {id_}"
     for row in history.final_tasks.values():
         if row.after and not any(id_ in history.final_tasks for id_ in row.after.split()):
@@ -37,61 +38,65 @@ def links(history: History) -> Iterator[str]:
 
 def links_of(call: Call) -> Iterator[tuple[str, Sequence[str]]]:
     """What a call has inserted with others that must end before."""
-    if is_made(call) and call.operation and call.operation[0] == op.MODIFY:
+    if is_acknowledged_write(call) and call.operation and call.operation[0] == op.MODIFY:
         for position, ids in op.links_of(call.operation):
             yield call.outcome.inserted[position].id, ids
 
 
-def _limited_at(history: History) -> list[int]:
+def _configure_indexes(history: History) -> list[int]:
     """Return the entries that have configured the queue with limits."""
     calls = history.done("configure")
     return [call.index for call in calls if op.Configure(*call.operation).pattern == LIMITED]
 
 
-def running(history: History) -> Iterator[str]:
+def concurrency_limit(history: History) -> Iterator[str]:
     """Of a queue with a limit, no more tasks are held at once."""
-    known = _limited_at(history)
+    known = _configure_indexes(history)
     if known:
-        yield from above_limit(history, LIMITED, min(known))
+        yield from concurrency_violations(history, LIMITED, min(known))
 
 
-def set_aside(history: History) -> Iterator[str]:
+def expired_lease_limit(history: History) -> Iterator[str]:
     """Of a queue with ``max_expired_leases``, no task is claimed again whose leases have expired so often in a row."""
-    known = _limited_at(history)
+    known = _configure_indexes(history)
     since = min(known, default=0)
-    is_old = {
+    exempt_ids = {
         row.id
         for call in history.calls
         if call.index <= since or call.attempts > 1
-        for row in made(call)
+        for row in written_rows(call)
     }
     for call in history.done("claim") if known else ():
-        for row in made(call):
-            if row.queue == LIMITED and row.expired_leases >= MAX_CLAIMS and row.id not in is_old:
+        for row in written_rows(call):
+            if (
+                row.queue == LIMITED
+                and row.expired_leases >= MAX_CLAIMS
+                and row.id not in exempt_ids
+            ):
                 yield f"claimed again: {row.id}, at entry {call.index}, after {row.expired_leases} expired leases"
 
 
-def above_limit(history: History, queue: str, since: int = 0) -> Iterator[str]:
+def concurrency_violations(history: History, queue: str, since: int = 0) -> Iterator[str]:
     """The same of a queue that has its limit from an entry on."""
     rows: dict[str, list[tuple[int, TaskRow]]] = {}
     touched: dict[str, list[int]] = {}  # by which entries a hold may have ended; 0: not known
     for call in history.calls:
-        for row in made(call):
+        for row in written_rows(call):
             rows.setdefault(row.id, []).append((call.index, row))
-        for id_ in _ended_by(call):
+        for id_ in _released_ids(call):
             touched.setdefault(id_, []).append(call.index if call.attempts <= 1 else 0)
     for call in history.done("claim"):
-        taken = [row for row in made(call) if row.queue == queue]
-        if not taken or call.attempts > 1 or call.index <= since:
+        claimed = [row for row in written_rows(call) if row.queue == queue]
+        if not claimed or call.attempts > 1 or call.index <= since:
             continue
-        own = {row.id for row in taken}
-        others = [id_ for id_ in rows if id_ not in own and _is_held(
-            queue, rows[id_], touched.get(id_, []), call.index, taken[0].modified)]  # fmt: skip
-        if len(own) + len(others) > MAX_RUNNING:
-            yield f"limit exceeded: {own} of {queue} were claimed at entry {call.index}, while {others} were held"
+        claimed_ids = {row.id for row in claimed}
+        others = [id_ for id_ in rows if id_ not in claimed_ids and _is_held(
+            queue, rows[id_], touched.get(id_, []), call.index, claimed[0].modified)]  # fmt: skip
+        if len(claimed_ids) + len(others) > MAX_RUNNING:
+            yield f"limit exceeded: {claimed_ids} of {queue} were claimed at entry {call.index}, while {others} were held"
 
 
-def _ended_by(call: Call) -> list[str]:
+def _released_ids(call: Call) -> list[str]:
     if call.status == REFUSED or call.kind != "modify" or not call.operation:
         return []
     return [target[0] for target in (*call.operation[4], *call.operation[5])]
@@ -110,7 +115,7 @@ def _is_held(
     return row.queue == queue and bool(row.claimant) and row.at > now_ms
 
 
-def full(history: History) -> Iterator[str]:
+def full_store_drains(history: History) -> Iterator[str]:
     """A store that is full still lets work be claimed, renewed and ended."""
     for call in history.calls:
         if call.met_full_store and not _may_grow(call):
@@ -121,4 +126,4 @@ def _may_grow(call: Call) -> bool:
     return call.kind == "modify" and bool(call.operation[3])
 
 
-CHECKS: Final = (links, running, set_aside, full)
+CHECKS: Final = (dependency_order, concurrency_limit, expired_lease_limit, full_store_drains)

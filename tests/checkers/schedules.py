@@ -86,11 +86,11 @@ class _Effect(NamedTuple):
         return self.call.status == DONE and self.call.ended_ns < other.call.began_ns
 
 
-_Test = Callable[[ScheduleCall], bool]
-_NOTHING_AT_FIRST: Final = _Effect(ScheduleCall("", "delete", -2, -1, DONE), -math.inf, -math.inf)
+_Predicate = Callable[[ScheduleCall], bool]
+_INITIALLY_ABSENT: Final = _Effect(ScheduleCall("", "delete", -2, -1, DONE), -math.inf, -math.inf)
 
 
-def _is(*verbs: str) -> _Test:
+def _has_verb(*verbs: str) -> _Predicate:
     return lambda call: call.verb in verbs
 
 
@@ -102,7 +102,7 @@ def violations(history: ScheduleHistory) -> Iterator[str]:
 
 def evidence(history: ScheduleHistory) -> Counter[str]:
     """Count what could have violated the guarantees."""
-    changes = [it for it in history.calls if it.status == DONE and it.verb != "get"]
+    changes = [call for call in history.calls if call.status == DONE and call.verb != "get"]
     survivors = {run.key for run in history.runs if run.created_ms > history.healed_ms}
     counts = {"scheduled runs": len(history.runs), "changes of schedules": len(changes)}
     return Counter({**counts, "schedules that ran after faults": len(survivors)})
@@ -113,84 +113,95 @@ class _Schedule:
 
     def __init__(self, history: ScheduleHistory, shape: Shape) -> None:
         self._shape, self._healed_ms = shape, history.healed_ms
-        calls = [it for it in history.calls if it.key == shape.key and it.status != REFUSED]
-        self._effects = [_NOTHING_AT_FIRST, *(_effect_of(it, history.stamps) for it in calls)]
+        calls = [call for call in history.calls if call.key == shape.key and call.status != REFUSED]
+        self._effects = [_INITIALLY_ABSENT, *(_effect_of(call, history.stamps) for call in calls)]
         runs = [run for run in history.runs if run.key == shape.key]
         self._runs = sorted(runs, key=lambda run: run.created_ms)
-        self._triggers = [it for it in self._effects if it.call.verb == "trigger"]
+        self._triggers = [effect for effect in self._effects if effect.call.verb == "trigger"]
 
     def violations(self) -> Iterator[str]:
-        yield from self._times()
+        yield from self._check_times()
         for run in self._runs:
-            yield from self._definition(run)
-        yield from self._overlaps()
-        yield from self._replies()
-        yield from self._missed_times()
+            yield from self._check_definition(run)
+        yield from self._check_overlaps()
+        yield from self._check_replies()
+        yield from self._check_missed_times()
 
     # --- what is certain ------------------------------------------------------------------------
 
-    def _holds(self, makes: _Test, undoes: _Test, from_ms: float, until_ms: float) -> bool:
+    def _holds(
+        self, establishes: _Predicate, undoes: _Predicate, from_ms: float, until_ms: float
+    ) -> bool:
         """Return whether a call has made something true before a period, and none can have undone it by its end."""
-        undoing = [it for it in self._effects if undoes(it.call) and it.from_ms <= until_ms]
+        undoing = [
+            effect for effect in self._effects if undoes(effect.call) and effect.from_ms <= until_ms
+        ]
         return any(
-            makes(made.call)
-            and made.until_ms < from_ms
-            and all(it.precedes(made) for it in undoing)
-            for made in reversed(self._effects)
+            establishes(cause.call)
+            and cause.until_ms < from_ms
+            and all(effect.precedes(cause) for effect in undoing)
+            for cause in reversed(self._effects)
         )
 
     def _is_paused(self, from_ms: float, until_ms: float) -> bool:
-        return self._holds(_is("pause"), _is("resume", "delete"), from_ms, until_ms)
+        return self._holds(_has_verb("pause"), _has_verb("resume", "delete"), from_ms, until_ms)
 
     def _is_unpaused(self, from_ms: float, until_ms: float) -> bool:
-        return self._holds(_is("resume", "delete"), _is("pause"), from_ms, until_ms)
+        return self._holds(_has_verb("resume", "delete"), _has_verb("pause"), from_ms, until_ms)
 
     def _exists(self, from_ms: float, until_ms: float) -> bool:
-        return self._holds(_is("set"), _is("delete"), from_ms, until_ms)
+        return self._holds(_has_verb("set"), _has_verb("delete"), from_ms, until_ms)
 
     def _lacks(self, definition: int | None, from_ms: float, until_ms: float) -> bool:
         """Return whether a definition was not in force at any time of a period."""
 
-        def sets_it(call: ScheduleCall) -> bool:
+        def sets_definition(call: ScheduleCall) -> bool:
             return call.verb == "set" and call.definition == definition
 
-        def ends_it(call: ScheduleCall) -> bool:
-            return call.verb in {"set", "delete"} and not sets_it(call)
+        def ends_definition(call: ScheduleCall) -> bool:
+            return call.verb in {"set", "delete"} and not sets_definition(call)
 
-        return self._holds(ends_it, sets_it, from_ms, until_ms)
+        return self._holds(ends_definition, sets_definition, from_ms, until_ms)
 
     def _triggers_of(self, run: Run) -> list[_Effect]:
         """Return the trigger that has enqueued a run, or else those with an unknown outcome that may have."""
         unknown = [
-            it for it in self._triggers if it.call.status != DONE and it.from_ms <= run.created_ms
+            effect
+            for effect in self._triggers
+            if effect.call.status != DONE and effect.from_ms <= run.created_ms
         ]
-        return [it for it in self._triggers if it.call.run_id == run.id] or unknown
+        return [effect for effect in self._triggers if effect.call.run_id == run.id] or unknown
 
     # --- the checks -----------------------------------------------------------------------------
 
-    def _times(self) -> Iterator[str]:
+    def _check_times(self) -> Iterator[str]:
         """Each run has a planned time of its own, or a trigger of its own."""
-        triggered = {it.call.run_id for it in self._triggers if it.call.status == DONE}
+        triggered = {effect.call.run_id for effect in self._triggers if effect.call.status == DONE}
         for id_ in sorted(triggered - {run.id for run in self._runs}):
             yield f"run lost: {self._shape.key} was triggered, and has no run {id_}"
-        unused, times = [it for it in self._triggers if it.call.status != DONE], set[int]()
+        unused, times = (
+            [effect for effect in self._triggers if effect.call.status != DONE],
+            set[int](),
+        )
         for run in [run for run in self._runs if run.id not in triggered]:
             planned_ms = run.scheduled_ms - run.scheduled_ms % GRID_MS
             is_planned = run.scheduled_ms <= min(planned_ms + self._shape.jitter_ms, run.created_ms)
             if is_planned and planned_ms not in times:
                 times.add(planned_ms)
-            elif trigger := next((it for it in unused if it.from_ms <= run.created_ms), None):
+            elif trigger := next(
+                (effect for effect in unused if effect.from_ms <= run.created_ms), None
+            ):
                 unused.remove(trigger)
             elif is_planned:
                 yield f"time run twice: {run}"
             else:
                 yield f"run without a time: {run} is early, or neither planned nor triggered"
 
-    def _definition(self, run: Run) -> Iterator[str]:
+    def _check_definition(self, run: Run) -> Iterator[str]:
         """A run has the arguments that were in force when it was enqueued, or for a trigger, during that call."""
         triggers = self._triggers_of(run)
-        from_ms = min([run.created_ms, *(it.from_ms for it in triggers)])
-        if self._holds(_is("delete"), _is("set"), from_ms, run.created_ms):
+        from_ms = min([run.created_ms, *(effect.from_ms for effect in triggers)])
+        if self._holds(_has_verb("delete"), _has_verb("set"), from_ms, run.created_ms):
             yield f"deleted schedule ran: {run}"
         elif self._lacks(run.definition, from_ms, run.created_ms):
             yield f"outdated arguments: {run}"
@@ -200,15 +211,19 @@ class _Schedule:
         ):
             yield f"paused schedule ran: {run}"
 
-    def _overlaps(self) -> Iterator[str]:
+    def _check_overlaps(self) -> Iterator[str]:
         for number, run in enumerate(() if self._shape.overlap else self._runs):
             for other in self._runs[:number]:
                 if min(other.ended_ms, run.ended_ms) > run.created_ms:
                     yield f"runs overlap: {run} and {other}"
 
-    def _replies(self) -> Iterator[str]:
+    def _check_replies(self) -> Iterator[str]:
         """A get shows every acknowledged change. If the last one shows a live schedule, that has run after the faults."""
-        gets = [it for it in self._effects if it.call.verb == "get" and it.call.status == DONE]
+        gets = [
+            effect
+            for effect in self._effects
+            if effect.call.verb == "get" and effect.call.status == DONE
+        ]
         for call, *period in gets:
             if call.definition is None:
                 is_wrong = self._exists(*period)
@@ -221,24 +236,30 @@ class _Schedule:
         if is_live and not any(run.created_ms > self._healed_ms for run in self._runs):
             yield f"schedule stopped: {self._shape.key} has not run since the faults ended"
 
-    def _missed_times(self) -> Iterator[str]:
+    def _check_missed_times(self) -> Iterator[str]:
         """A live schedule without an open run is due within its interval. A fault delays that run, but keeps its time.
 
         This finds a schedule that has stopped even if a later replacement has revived it.
         """
-        changes = [it for it in self._effects if it.call.verb not in {"get", "trigger"}]
-        for from_ms in {run.ended_ms for run in self._runs} | {it.until_ms + 1 for it in changes}:
+        changes = [effect for effect in self._effects if effect.call.verb not in {"get", "trigger"}]
+        for from_ms in {run.ended_ms for run in self._runs} | {
+            effect.until_ms + 1 for effect in changes
+        }:
             latest_ms = from_ms + max(INTERVALS_MS) + self._shape.jitter_ms + _CLOCK_ERROR_MS
             run = next((run for run in self._runs if run.ended_ms > from_ms), None)
             if run is None or run.scheduled_ms <= latest_ms or self._triggers_of(run):
                 continue
             period = (from_ms, run.created_ms)
-            is_changed = any(it.from_ms <= latest_ms and it.until_ms >= from_ms for it in changes)
+            is_changed = any(
+                effect.from_ms <= latest_ms and effect.until_ms >= from_ms for effect in changes
+            )
             if self._exists(*period) and self._is_unpaused(*period) and not is_changed:
                 yield f"time missed: nothing was due from {from_ms} until {run}"
 
 
 def _effect_of(call: ScheduleCall, stamps: Sequence[Stamp]) -> _Effect:
-    before = [it.log_ms for it in stamps if it.ended_ns < call.began_ns]
-    after = [it.log_ms for it in stamps if it.began_ns > call.ended_ns and call.status == DONE]
+    before = [stamp.log_ms for stamp in stamps if stamp.ended_ns < call.began_ns]
+    after = [
+        stamp.log_ms for stamp in stamps if stamp.began_ns > call.ended_ns and call.status == DONE
+    ]
     return _Effect(call, max(before, default=-math.inf), min(after, default=math.inf))

@@ -12,15 +12,15 @@ from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
 from tests.checkers import linearizability, queues, tasks
 from tests.checkers.history import DONE, Call, History
 from tests.workloads.text import Numbered
-from tests.workloads.values import is_whole, tag_of
+from tests.workloads.values import is_intact, tag_of
 
-_OF_ALL: Final = (tasks.total_queue, tasks.refused, tasks.done_once)
-_OF_ROWS: Final = (
+_TOTAL_QUEUE_CHECKS: Final = (tasks.total_queue, tasks.refused, tasks.idempotency)
+_VERSIONED_CHECKS: Final = (
     tasks.versions,
-    tasks.completed,
+    tasks.deletes_are_final,
     tasks.serials,
     tasks.leases,
-    tasks.in_order,
+    tasks.real_time_order,
     *queues.CHECKS,
 )
 _TASKQ: Final = frozenset({"enq", "deq", "ack"})
@@ -33,19 +33,19 @@ def violations(
 
     ``undecided`` takes the names of small histories in which the search for an order was given up.
     """
-    rows = History(
+    versioned = History(
         calls=[call for call in history.calls if call.kind not in _TASKQ],
         final_tasks=history.final_tasks,
         clock_spread_ns=history.clock_spread_ns,
     )
     everything = History(calls=list(_translated(history)), final_tasks=history.final_tasks)
-    for check in _OF_ALL if is_listed else ():
+    for check in _TOTAL_QUEUE_CHECKS if is_listed else ():
         yield from check(everything)
-    for check in _OF_ROWS:
-        yield from check(rows)
-    yield from returned(everything)
-    yield from numbers(history)
-    yield from whole(history)
+    for check in _VERSIONED_CHECKS:
+        yield from check(versioned)
+    yield from resurrections(everything)
+    yield from duplicate_integer_ids(history)
+    yield from corrupt_values(history)
     yield from not_linearizable(history, [] if undecided is None else undecided)
 
 
@@ -63,20 +63,20 @@ def not_linearizable(history: History, undecided: list[str]) -> Iterator[str]:
                 yield f"not linearizable: {what} {name}: {steps}"
 
 
-def returned(history: History) -> Iterator[str]:
+def resurrections(history: History) -> Iterator[str]:
     """A task that is claimed by a call that began after its deletion was acknowledged."""
-    ends: dict[str, int] = {}
+    deleted_ns: dict[str, int] = {}
     for call in history.calls:
         if call.status == DONE and isinstance(call.outcome, Modified):
-            for id_ in tasks.deleted(call):
-                ends[id_] = min(call.ended_ns, ends.get(id_, call.ended_ns))
+            for id_ in tasks.deleted_ids(call):
+                deleted_ns[id_] = min(call.ended_ns, deleted_ns.get(id_, call.ended_ns))
     for call in history.done("claim"):
-        for row in tasks.made(call):
-            if call.began_ns > ends.get(row.id, call.began_ns):
+        for row in tasks.written_rows(call):
+            if call.began_ns > deleted_ns.get(row.id, call.began_ns):
                 yield f"resurrected: {row.id} was claimed by {call.client} after it was deleted"
 
 
-def numbers(history: History) -> Iterator[str]:
+def duplicate_integer_ids(history: History) -> Iterator[str]:
     """TaskQ's numbers: each stands for one task of its queue, for ever."""
     known: dict[tuple[str, int], str] = {}
     for call in history.calls:
@@ -87,14 +87,14 @@ def numbers(history: History) -> Iterator[str]:
                 yield f"duplicate integer id: {key} is {known[key]} and {tag}"
 
 
-def whole(history: History) -> Iterator[str]:
+def corrupt_values(history: History) -> Iterator[str]:
     """Values that are not, byte for byte, what was once inserted."""
     for call in history.calls:
         for value in _values(call):
-            if not is_whole(value):
+            if not is_intact(value):
                 yield f"corrupt value: {call.client} was given {value[:60]!r}"
     for row in history.final_tasks.values():
-        if not (tasks.is_of_a_group(row) or is_whole(row.data)):
+        if not (tasks.is_untracked(row) or is_intact(row.data)):
             yield f"corrupt value: {row.id} has {row.data[:60]!r}"
 
 
@@ -127,10 +127,10 @@ def _translated(history: History) -> Iterator[Call]:
         return TaskRow(id_, 0, task.queue, 0, value, 0, "", 0, 0, 0, "", 0, 0, task.number)
 
     for call in history.calls:
-        yield _as_others(call, row_of, by_number) if call.kind in _TASKQ else call
+        yield _as_v1_call(call, row_of, by_number) if call.kind in _TASKQ else call
 
 
-def _as_others(call: Call, row_of: Any, by_number: dict[tuple[str, int], str]) -> Call:
+def _as_v1_call(call: Call, row_of: Any, by_number: dict[tuple[str, int], str]) -> Call:
     kind, outcome, operation = "modify", call.outcome, None
     if call.kind == "deq":
         kind = "claim"

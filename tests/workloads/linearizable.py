@@ -37,15 +37,15 @@ class SharedTarget:
         return f"{self._prefix}{self.number}"
 
 
-class Small(DocumentClient):
+class LinearizableClient(DocumentClient):
     """One of such a group. Every call goes to another node, and none is repeated."""
 
     think_s = 0.3
 
     def __init__(
-        self, run: ClientContext, name: str, rng: Random, driver: Driver, shared: SharedTarget
+        self, context: ClientContext, name: str, rng: Random, driver: Driver, shared: SharedTarget
     ) -> None:
-        super().__init__(run, name, rng, driver)
+        super().__init__(context, name, rng, driver)
         self.shared = shared
 
     async def call_once(self, verb: str, document: dict[str, Any]) -> Response:
@@ -55,7 +55,7 @@ class Small(DocumentClient):
         return response
 
 
-class RegisterClient(Small):
+class RegisterClient(LinearizableClient):
     """Reads a register, and writes what it thinks is the next version."""
 
     _name, _version = "", 0
@@ -114,7 +114,7 @@ class RegisterClient(Small):
         ), True
 
 
-class SmallQueueClient(Small):
+class SmallQueueClient(LinearizableClient):
     """Inserts into a small queue, and claims from it permanently."""
 
     async def step(self) -> None:

@@ -32,7 +32,7 @@ _LARGE_SIZES: Final = (LARGE_BYTES, LARGE_BYTES, 3 * LARGE_BYTES)
 _LEASES_MS: Final = (1_000, 1_000, 4_000)  # EntroQ's are at least a second
 
 
-class Tagging(DocumentClient):
+class TaggingClient(DocumentClient):
     """A client that inserts."""
 
     _tags = 0
@@ -59,7 +59,7 @@ class Tagging(DocumentClient):
         return part
 
 
-class Producer(Tagging):
+class Producer(TaggingClient):
     """Inserts some tasks at a time, mostly with a key, through changing nodes. The last one may wait for the others."""
 
     async def step(self) -> None:
@@ -73,7 +73,7 @@ class Producer(Tagging):
         await self.call("modify", document, tags=tags, key_probability=0.75)
 
 
-class LargeProducer(Tagging):
+class LargeProducer(TaggingClient):
     """Now and then inserts a value that goes through the log in parts. The usual workers claim it and hand it on."""
 
     think_s = 0.5
@@ -87,7 +87,7 @@ class LargeProducer(Tagging):
         await self.call("modify", document, tags=(tag,), key_probability=0.75, wait_s=_LARGE_WAIT_S)
 
 
-class Worker(Tagging):
+class Worker(TaggingClient):
     """Claims, holds for a while, and ends it in one of the ways there are."""
 
     think_s = 0.08
@@ -116,15 +116,15 @@ class Worker(Tagging):
         version: int | None = row.version
         if self.has_keys and rng.random() < 0.25:
             version = await self._renew(row, lease_ms)
-        way = rng.random()
-        if version is None or way < 0.08:  # it crashed, as it were: the lease runs out
+        draw = rng.random()
+        if version is None or draw < 0.08:  # it crashed, as it were: the lease runs out
             return
         target = {"id": row.id, "version": version}
         document: dict[str, Any] = {"claimant": self.name}
         tags: tuple[str, ...] = ()
-        if way < 0.75 or not self.has_keys:
+        if draw < 0.75 or not self.has_keys:
             document["deletes"] = [target]
-        elif way < 0.87:
+        elif draw < 0.87:
             tags = (self.new_tag(),)
             document |= {"deletes": [target], "inserts": [self.insert(tags[0])]}
         else:
@@ -156,7 +156,7 @@ class Poller(Worker):
     wait_ms = 1_500
 
 
-class Reader(Tagging):
+class Reader(TaggingClient):
     """Lists a queue, at any node."""
 
     think_s = 0.4
@@ -169,8 +169,8 @@ class Reader(Tagging):
 class TaskQClient(Client):
     """A client of TaskQ's verbs: what has no key is asked once."""
 
-    def __init__(self, run: ClientContext, name: str, rng: Random, driver: TaskQ) -> None:
-        super().__init__(run, name, rng)
+    def __init__(self, context: ClientContext, name: str, rng: Random, driver: TaskQ) -> None:
+        super().__init__(context, name, rng)
         self.driver = driver
 
     @property

@@ -13,7 +13,7 @@ def tag_of(value: bytes) -> str:
     return value.strip(b'"').partition(b"|")[0].decode(errors="replace")
 
 
-def is_whole(value: bytes) -> bool:
+def is_intact(value: bytes) -> bool:
     """Whether it is what was once inserted, byte for byte."""
     tag, _, rest = value.strip(b'"').decode(errors="replace").partition("|")
     crc, _, padding = rest.partition("|")

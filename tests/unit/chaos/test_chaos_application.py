@@ -25,7 +25,7 @@ SPLIT, OUTAGE = Span(0, 5 * S, "split"), Span(0, 40 * S, "outage")
     ],
 )
 def test_findings_excuse_only_retryable_errors_during_outages(call, spans, kinds):
-    findings = Application([call]).findings(spans, excused_spans(spans, is_alone=True))
+    findings = Application([call]).findings(spans, excused_spans(spans, is_single_fault=True))
     assert [finding.partition(":")[0] for finding in findings] == kinds
 
 
@@ -40,7 +40,7 @@ def test_large_write_excuses_an_error_only_on_a_link_with_little_bandwidth(
         [Span(0, 5 * S, fault)],
         history.Call("large1", "modify", write_ns, ended_ns=7 * S),
     )
-    excused = excused_spans(spans, [write], is_alone=True)
+    excused = excused_spans(spans, [write], is_single_fault=True)
     assert any(Application([FAILED]).findings(spans, excused)) != is_excused
 
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN, Call, History
 from tests.checkers.tasks import (
-    completed,
-    done_once,
-    in_order,
+    deletes_are_final,
+    idempotency,
     leases,
+    real_time_order,
     refused,
     serials,
     total_queue,
@@ -96,24 +96,26 @@ def test_refused_reports_rejected_insert_that_was_applied():
     assert found(refused, insert(status=UNKNOWN), final_tasks=[ROW]) == []
 
 
-def test_done_once_reports_insert_applied_twice():
-    assert found(done_once, insert(), final_tasks=[ROW, ROW._replace(id="b")]) == ["applied twice"]
+def test_idempotency_reports_insert_applied_twice():
+    assert found(idempotency, insert(), final_tasks=[ROW, ROW._replace(id="b")]) == [
+        "applied twice"
+    ]
 
 
-def test_done_once_requires_same_retry_response_except_values():
+def test_idempotency_requires_same_retry_response_except_values():
     same, other = insert(), insert()
     same.repeats.append(Modified((ROW._replace(value=b""),), ()))
     other.repeats.append(Modified((ROW._replace(id="b"),), ()))
-    assert found(done_once, same) == []
-    assert found(done_once, other) == ["different response"]
+    assert found(idempotency, same) == []
+    assert found(idempotency, other) == ["different response"]
 
 
-def test_done_once_lets_claim_retry_lose_but_not_gain_tasks():
+def test_idempotency_lets_claim_retry_lose_but_not_gain_tasks():
     fewer, more = claim(), claim()
     fewer.repeats.append(Claimed(()))
     more.repeats.append(Claimed((HELD, HELD._replace(id="b"))))
-    assert found(done_once, fewer) == []
-    assert found(done_once, more) == ["different response"]
+    assert found(idempotency, fewer) == []
+    assert found(idempotency, more) == ["different response"]
 
 
 def test_versions_reports_version_created_twice():
@@ -150,7 +152,7 @@ def test_checkers_report_settled_task_that_returned():
     assert found(total_queue, insert(), settle()) == []
     assert found(total_queue, insert(), settle(status=UNKNOWN)) == []
     assert found(total_queue, insert(), settle(), final_tasks=[HELD]) == ["resurrected"]
-    assert found(completed, settle(), read([HELD])) == ["resurrected"]
+    assert found(deletes_are_final, settle(), read([HELD])) == ["resurrected"]
 
 
 def test_versions_requires_increase_with_log():
@@ -158,9 +160,9 @@ def test_versions_requires_increase_with_log():
     assert found(versions, claim(index=8), read([ROW], index=7)) == []
 
 
-def test_completed_reports_deleted_task_seen_later():
-    assert found(completed, delete(index=6), read([HELD], index=7)) == ["resurrected"]
-    assert found(completed, delete(index=6), read([HELD], index=5)) == []
+def test_deletes_are_final_reports_deleted_task_seen_later():
+    assert found(deletes_are_final, delete(index=6), read([HELD], index=7)) == ["resurrected"]
+    assert found(deletes_are_final, delete(index=6), read([HELD], index=5)) == []
 
 
 def test_leases_reports_two_holders_in_log_time():
@@ -179,14 +181,14 @@ def test_leases_reports_lease_too_short_in_real_time():
     assert found(leases, *calls, clock_spread_ns=25_000 * MS) == []  # clocks were that far apart
 
 
-def test_in_order_reports_stale_response():
-    assert found(in_order, insert(began=1, index=7), read([], began=5, index=6)) == ["stale"]
+def test_real_time_order_reports_stale_response():
+    assert found(real_time_order, insert(began=1, index=7), read([], began=5, index=6)) == ["stale"]
 
 
-def test_in_order_accepts_concurrent_responses():
-    assert found(in_order, insert(began=5, index=6), read([], began=5, index=6)) == []
-    assert found(in_order, insert(began=1, index=7), read([], began=2, index=6)) == []
-    assert found(in_order, insert(began=1, index=7), read([], began=5, index=7)) == []
+def test_real_time_order_accepts_concurrent_responses():
+    assert found(real_time_order, insert(began=5, index=6), read([], began=5, index=6)) == []
+    assert found(real_time_order, insert(began=1, index=7), read([], began=2, index=6)) == []
+    assert found(real_time_order, insert(began=1, index=7), read([], began=5, index=7)) == []
 
 
 def test_violations_ignores_calls_without_a_response():
