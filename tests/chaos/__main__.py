@@ -44,7 +44,8 @@ class Run:
 
     async def run(self) -> None:
         """Run all rounds, up to the first with a finding. An exception is recorded as a harness error."""
-        task, loop = asyncio.current_task(), asyncio.get_running_loop()
+        task = asyncio.current_task()
+        loop = asyncio.get_running_loop()
         assert task is not None
         for number in (signal.SIGTERM, signal.SIGHUP):  # clean up, as after Ctrl-C
             loop.add_signal_handler(number, task.cancel)
@@ -75,7 +76,8 @@ class Run:
             if not names:
                 self._report(f"{HARNESS_ERROR}none of the selected faults is available")
                 return
-        cluster, is_complete = None, False
+        cluster = None
+        is_complete = False
         try:
             await network.open()
             if isinstance(network, Namespaces):
@@ -143,7 +145,8 @@ def main() -> int:
         return USAGE_ERROR
     folder = Path(options.out or tempfile.mkdtemp(prefix="raftq-chaos-")).resolve()
     say(f"seed {options.seed}; files in {folder}")
-    run, began_s = Run(options, folder), time.monotonic()
+    run = Run(options, folder)
+    began_s = time.monotonic()
     try:
         asyncio.run(run.run())
     except (KeyboardInterrupt, asyncio.CancelledError):

@@ -54,7 +54,8 @@ async def load_balancer(
     try:
         async with asyncio.timeout(START_S):
             await _until_listening(process, ports[HTTP])
-        text, http = f"raftq://127.0.0.1:{ports[TEXT]}", f"http://127.0.0.1:{ports[HTTP]}"
+        text = f"raftq://127.0.0.1:{ports[TEXT]}"
+        http = f"http://127.0.0.1:{ports[HTTP]}"
         yield [text, text, http]
     finally:
         with suppress(ProcessLookupError):

@@ -34,7 +34,8 @@ class Burst(NamedTuple):
 
 async def run_burst(url: str, jobs: int, result_bytes: int, lease_s: float) -> Burst:
     """Run the jobs, check their results, and delete them."""
-    app, runs = raftq.App(f"/large-results/{secrets.token_hex(4)}", url), 0
+    app = raftq.App(f"/large-results/{secrets.token_hex(4)}", url)
+    runs = 0
     text = secrets.token_hex(result_bytes // 2)
 
     @app.job(keep="10m")
@@ -69,7 +70,8 @@ async def check_burst(url: str, *, is_single_fault: bool = True) -> str:
     try:
         output, errors = await asyncio.wait_for(process.communicate(), _CHAOS_WAIT_S)
     except TimeoutError:
-        output, errors = b"", b"no end in time"
+        output = b""
+        errors = b"no end in time"
     finally:
         with suppress(ProcessLookupError):
             process.kill()

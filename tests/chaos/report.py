@@ -110,7 +110,8 @@ def conclusion(
     is_complete: bool = False,
 ) -> Conclusion:
     """Return the conclusion. ``is_complete`` says that all checks have run, even if there are findings."""
-    violations, errors = violations_of(results), errors_of(results)
+    violations = violations_of(results)
+    errors = errors_of(results)
     findings = []
     for title, found in (("violations", violations), ("harness errors", errors)):
         if found:
@@ -126,7 +127,8 @@ def conclusion(
         status = without_violation if count else "not tested"
         detail = f"{guarantee.evidence}: {count}"
         if violated[guarantee]:
-            status, detail = "VIOLATED", f"violations: {violated[guarantee]}"
+            status = "VIOLATED"
+            detail = f"violations: {violated[guarantee]}"
         checks.append((status, guarantee.text, detail))
     tested = sum(counts[guarantee.evidence] > 0 for guarantee in guarantees)
     faults = _plural(sum(result.faults.total() for result in results), "fault")

@@ -25,7 +25,9 @@ from tests.support.processes.node import NodeProcess
 
 PROGRAM: Final = "tests.chaos.raftqd"
 SHARDS: Final = {"main": ("m1", "m2", "m3"), "mail": ("m3", "m4", "m5")}
-HTTP, PEER, TEXT_PORT = 7677, 7678, 7979
+HTTP = 7677
+PEER = 7678
+TEXT_PORT = 7979
 PORT_OFFSET: Final = 10  # is added to the ports of the second node of a machine
 MAX_FAILOVER_S: Final = 1.0  # while a leader is killed
 MAX_HEALTHY_S: Final = 0.5  # for the queues of a shard that is well
@@ -78,7 +80,9 @@ class Load:
 
     def reset_measurement(self) -> None:
         """Forget what was."""
-        self._longest_s, self._begin_s, self.error = 0.0, time.monotonic(), ""
+        self._longest_s = 0.0
+        self._begin_s = time.monotonic()
+        self.error = ""
 
     async def run(self) -> None:
         """Work until ``is_stopping``."""
@@ -138,7 +142,8 @@ class Shards:
             for shard, hosts in SHARDS.items()
             for host in hosts
         }
-        self._folder, self._network = folder, network
+        self._folder = folder
+        self._network = network
         self._file = folder / "shards.toml"
         self._write_file()
         self.processes: dict[str, NodeProcess] = {}
@@ -205,7 +210,8 @@ class Checker:
 
 async def run_scenario(network: Namespaces, folder: Path) -> bool:
     """Run everything, and tell whether all went well."""
-    shards, checker = Shards(folder, network), Checker()
+    shards = Shards(folder, network)
+    checker = Checker()
     url, other = (
         "raftq://" + ",".join(member.address(TEXT_PORT) for member in shards.members_of(name))
         for name in SHARDS

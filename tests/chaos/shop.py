@@ -101,7 +101,8 @@ class Shop:
 
     def __init__(self, path: str, url: str) -> None:
         self._app = app = raftq.App(path, url)
-        self._echo, self._talk = app.job(keep="1h")(echo), app.job(talk)
+        self._echo = app.job(keep="1h")(echo)
+        self._talk = app.job(talk)
         self._echo_all = app.batch_job(size=BATCH_SIZE, attempts=3, keep="1h", max_running=2)(
             echo_all
         )
@@ -167,7 +168,8 @@ class Shop:
 
 
 def repeat(call: Callable[[str], bool], path: str, is_over: threading.Event) -> None:
-    error, paused_ns = "", 0
+    error = ""
+    paused_ns = 0
     for number in count():
         began_ns = time.monotonic_ns()
         paused_ns = paused_ns if error else began_ns
@@ -175,14 +177,16 @@ def repeat(call: Callable[[str], bool], path: str, is_over: threading.Event) -> 
             error = "" if call(f"{call.__name__} {path}/{number}") else "a wrong result"
             is_retryable = False
         except Exception as raised:  # noqa: BLE001 - the checks decide
-            error, is_retryable = repr(raised), getattr(raised, "retryable", False)
+            error = repr(raised)
+            is_retryable = getattr(raised, "retryable", False)
         record("call", call.__name__, paused_ns, began_ns, time.monotonic_ns(), error, is_retryable)
         if is_over.wait(BETWEEN_CALLS_S):
             return
 
 
 def main(prefix: str, *addresses: str) -> None:
-    is_over, callers = threading.Event(), []
+    is_over = threading.Event()
+    callers = []
     for first in range(len(addresses)):
         path = f"{prefix}{first}"
         rotated = addresses[first:] + addresses[:first]

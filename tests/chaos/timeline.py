@@ -61,7 +61,8 @@ class Timeline:
         self.spans += spans
         for call in history.calls:
             if call.status == DONE:
-                began_s, ended_s = call.began_ns / 1e9, call.ended_ns / 1e9
+                began_s = call.began_ns / 1e9
+                ended_s = call.ended_ns / 1e9
                 self.add_request(call.kind, began_s, ended_s, is_timed=call.kind not in _LONG_POLLS)
 
     async def sample(self, nodes: Callable[[], Mapping[str, NodeProcess]]) -> None:

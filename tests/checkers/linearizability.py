@@ -63,7 +63,9 @@ def register(state: Any, step: Any) -> Iterable[Hashable]:
         return [step[1]] if is_first or state == step[1] else []
     if step[0] == "create":
         _, value, is_done = step
-        after, may_succeed, may_fail = (None, value), state is None, state is not None
+        after = (None, value)
+        may_succeed = state is None
+        may_fail = state is not None
     else:
         _, version, value, is_done = step
         after = (version + 1, value)

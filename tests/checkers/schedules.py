@@ -112,7 +112,8 @@ class _Schedule:
     """The calls and the runs of one key."""
 
     def __init__(self, history: ScheduleHistory, shape: Shape) -> None:
-        self._shape, self._healed_ms = shape, history.healed_ms
+        self._shape = shape
+        self._healed_ms = history.healed_ms
         calls = [call for call in history.calls if call.key == shape.key and call.status != REFUSED]
         self._effects = [_INITIALLY_ABSENT, *(_effect_of(call, history.stamps) for call in calls)]
         runs = [run for run in history.runs if run.key == shape.key]
@@ -179,10 +180,8 @@ class _Schedule:
         triggered = {effect.call.run_id for effect in self._triggers if effect.call.status == DONE}
         for id_ in sorted(triggered - {run.id for run in self._runs}):
             yield f"run lost: {self._shape.key} was triggered, and has no run {id_}"
-        unused, times = (
-            [effect for effect in self._triggers if effect.call.status != DONE],
-            set[int](),
-        )
+        unused = [effect for effect in self._triggers if effect.call.status != DONE]
+        times = set[int]()
         for run in [run for run in self._runs if run.id not in triggered]:
             planned_ms = run.scheduled_ms - run.scheduled_ms % GRID_MS
             is_planned = run.scheduled_ms <= min(planned_ms + self._shape.jitter_ms, run.created_ms)

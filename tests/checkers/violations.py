@@ -131,7 +131,9 @@ def _translated(history: History) -> Iterator[Call]:
 
 
 def _as_v1_call(call: Call, row_of: Any, by_number: dict[tuple[str, int], str]) -> Call:
-    kind, outcome, operation = "modify", call.outcome, None
+    kind = "modify"
+    outcome = call.outcome
+    operation = None
     if call.kind == "deq":
         kind = "claim"
         if isinstance(outcome, Numbered):

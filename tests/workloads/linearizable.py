@@ -58,7 +58,8 @@ class LinearizableClient(DocumentClient):
 class RegisterClient(LinearizableClient):
     """Reads a register, and writes what it thinks is the next version."""
 
-    _name, _version = "", 0
+    _name = ""
+    _version = 0
 
     async def step(self) -> None:
         name = self.context.prefix + self.shared.take()

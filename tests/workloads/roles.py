@@ -81,7 +81,8 @@ class LargeProducer(TaggingClient):
     async def step(self) -> None:
         if self._tags and self.rng.random() > LARGE_SHARE:
             return
-        tag, padding = self.new_tag(), "." * self.rng.choice(_LARGE_SIZES)
+        tag = self.new_tag()
+        padding = "." * self.rng.choice(_LARGE_SIZES)
         part = {"queue": self.context.prefix + LIMITED, "value": value_of(tag, padding)}
         document = {"claimant": self.name, "inserts": [part]}
         await self.call("modify", document, tags=(tag,), key_probability=0.75, wait_s=_LARGE_WAIT_S)
