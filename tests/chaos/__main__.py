@@ -25,7 +25,7 @@ from tests.chaos.rounds import Result, Round
 from tests.chaos.timeline import Timeline
 from tests.checkers.history import HARNESS_ERROR
 
-SPARE_HOSTS: Final = 2  # places for nodes that join
+SPARE_HOSTS: Final = 2  # hosts for nodes that join the cluster later
 USAGE_ERROR: Final = 2
 INTERRUPTED: Final = 130
 
@@ -43,7 +43,7 @@ class Run:
         self.timeline = Timeline()
 
     async def run(self) -> None:
-        """Run all rounds, up to the first with a finding. An exception is recorded as a harness error."""
+        """Run the rounds, and stop after the first violation or error. An exception counts as a harness error."""
         task = asyncio.current_task()
         loop = asyncio.get_running_loop()
         assert task is not None
@@ -51,7 +51,7 @@ class Run:
             loop.add_signal_handler(number, task.cancel)
         try:
             await self._run()
-        except Exception as error:  # noqa: BLE001 - uncaught, it would exit with the code of a violation
+        except Exception as error:  # noqa: BLE001 - an uncaught error exits with 1, which means a violation
             say(traceback.format_exc())
             self._setup.findings.append(f"{HARNESS_ERROR}{error!r}")
 
@@ -111,7 +111,8 @@ class Run:
     def _report(self, finding: str) -> None:
         if self._round is not None:
             self._round.report(finding)
-        else:  # no fault was injected yet, so the likely cause is this machine: a port in use, say
+        else:
+            # No fault has been injected yet, so the likely cause is the environment, such as a port that is in use.
             self._setup.findings.append(HARNESS_ERROR + finding.removeprefix(HARNESS_ERROR))
 
     async def _rounds(self, cluster: ChaosCluster, names: list[str], urls: list[str]) -> None:
@@ -129,10 +130,11 @@ class Run:
 
 
 def _usage_error(options: Options) -> str:
-    """Return what is wrong with the options that the parser cannot check; "" if nothing is."""
+    """Validate the options that the parser cannot check. Return an error message, or "" if they are valid."""
     if options.mutant and options.mutant not in MUTANTS:
         return f"--mutant must be one of {', '.join(sorted(MUTANTS))}"
-    if options.out and any(Path(options.out).glob("*")):  # a run that passes deletes it
+    # A passing run deletes the directory, so it must not contain other files.
+    if options.out and any(Path(options.out).glob("*")):
         return f"--out: {options.out} is not empty"
     return ""
 

@@ -1,6 +1,6 @@
-"""Run the application of ``shop`` during a round, and check what it has seen.
+"""Run the sample application (``shop``) during a round, and check its calls for errors, delays and repeated work.
 
-A call may fail or pause only during an *excused* span: a fault that raftq does not promise to hide.
+A call may fail or stall only during an *excused* span: the duration of a fault that raftq does not promise to mask.
 """
 
 import asyncio
@@ -19,25 +19,26 @@ from tests.chaos.availability import Span
 from tests.checkers.history import HARNESS_ERROR
 from tests.support.processes.node import REPOSITORY, child_environment
 
-# From the enqueue of an empty job to its result. Its producer and its worker may each have to pass two faulty nodes.
+# The longest allowed time from the enqueue of a no-op job to its result. Both the producer and the worker may have to
+# try two faulty nodes before they reach a healthy node.
 MAX_PAUSE_S: Final = 8.0
-WAIT_S: Final = 90.0  # for the application to start, or to complete its calls; two leases and more
+# The timeout for the application to start, or to complete its calls. It is longer than two leases.
+WAIT_S: Final = 90.0
 
 
 class Call(NamedTuple):
     """A job, some batch jobs, a workflow or a stream, from its enqueue to its result. ``error`` is "" on success."""
 
     kind: str
-    paused_ns: (
-        int  # when the failed calls just before this one began; ``began_ns`` if there are none
-    )
+    # The start of the series of failed calls that directly precedes this call, or ``began_ns`` if there is none.
+    paused_ns: int
     began_ns: int
     ended_ns: int
     error: str = ""
     is_retryable: bool = False
 
     def faults(self, spans: Sequence[Span]) -> set[str]:
-        """Return the faults of the spans that overlap the call."""
+        """Return the names of the faults that were active during the call."""
         return {
             span.fault
             for span in spans
@@ -46,7 +47,7 @@ class Call(NamedTuple):
 
 
 def _has_started(lines: Path) -> bool:
-    """Return whether a job has run or a call has ended. Jobs are enqueued before any worker has started."""
+    """Return whether a job has run or a call has ended. An enqueue does not count, because it needs no worker."""
     return any(not line.startswith('["enqueued"') for line in lines.read_text().splitlines())
 
 
@@ -56,10 +57,10 @@ class Application:
 
     calls: list[Call] = field(default_factory=list)
     runs: Counter[str] = field(default_factory=Counter)
-    enqueued: list[str] = field(default_factory=list)  # the jobs that compete for their turns
-    # For each strict group, the position of the job of each attempt, from 0.
+    enqueued: list[str] = field(default_factory=list)  # the jobs that are checked for starvation
+    # For each strictly ordered group, the jobs' expected positions (from 0), in the order in which they started.
     starts: dict[str, list[int]] = field(default_factory=dict)
-    exit_code: int | None = 0  # None if it had to be killed
+    exit_code: int | None = 0  # None if the application had to be killed
 
     @asynccontextmanager
     async def running(
@@ -104,7 +105,7 @@ class Application:
                 self.runs.update(fields)
 
     def findings(self, spans: Sequence[Span], excused: Sequence[Span]) -> Iterator[str]:
-        """Yield the violations. ``spans`` are all faults."""
+        """Yield the violations. ``spans`` covers all faults, and ``excused`` the periods in which calls may fail."""
         if self.exit_code is None:
             yield f"no progress: the application still waits {WAIT_S:g} s after healing"
         elif self.exit_code:
@@ -122,7 +123,11 @@ class Application:
                 yield f"call paused: a job during {during} took {took_s:.1f} s"
 
     def _scheduling_violations(self) -> Iterator[str]:
-        """No fault excuses these. The application waits for its jobs, unless another finding has ended the round."""
+        """Yield a violation for starved jobs, and for groups that ran out of order. No fault excuses either.
+
+        A job counts as starved only if the application timed out, because a round that ends early also leaves jobs
+        behind.
+        """
         waiting = [name for name in self.enqueued if name not in self.runs]
         if waiting and self.exit_code is None:
             yield f"starved: {', '.join(waiting)} had not run {WAIT_S:g} s after healing"
@@ -132,7 +137,7 @@ class Application:
                 yield f"reordered: the jobs of {group} started in the order {starts}"
 
     def evidence(self, spans: Sequence[Span], excused: Sequence[Span]) -> Counter[str]:
-        """Count what could have violated the guarantees."""
+        """Count the calls and jobs that were checked, so that the report can tell which guarantees were tested."""
         checked = [call for call in self.calls if call.faults(spans) and not call.faults(excused)]
         return Counter(
             {

@@ -1,4 +1,4 @@
-"""When nothing was acknowledged, and what was done to the cluster meanwhile."""
+"""Find the periods in which the cluster acknowledged no write, and the faults that were active in each."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -6,13 +6,13 @@ from typing import Final, NamedTuple
 
 from tests.checkers.history import DONE, History
 
-GAP_S: Final = 1.0  # without an acknowledgement: unavailable
+GAP_S: Final = 1.0  # a longer time without an acknowledged write counts as an outage
 WRITES: Final = frozenset({"modify", "claim", "renew", "enq", "deq", "ack"})
 _NS: Final = 1_000_000_000
 
 
 class Span(NamedTuple):
-    """A fault that was on, in nanoseconds of the monotonic clock."""
+    """The period during which a fault was active, in nanoseconds on the monotonic clock."""
 
     from_ns: int
     until_ns: int
@@ -20,7 +20,7 @@ class Span(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """A time without any acknowledgement of a write, and the faults that were on in it."""
+    """A period in which no write was acknowledged, and the faults that were active during it."""
 
     seconds: float
     faults: frozenset[str]
@@ -28,13 +28,13 @@ class Gap(NamedTuple):
 
 
 def gaps(history: History, spans: Sequence[Span]) -> Iterator[Gap]:
-    """All that are longer than ``GAP_S``, in order. Only what lies between two acknowledgements counts."""
+    """Yield each gap longer than ``GAP_S`` between two acknowledged writes of a history, in chronological order."""
     ends = (call.ended_ns for call in history.calls if call.status == DONE and call.kind in WRITES)
     return gaps_between(ends, spans)
 
 
 def gaps_between(ends_ns: Iterable[int], spans: Sequence[Span]) -> Iterator[Gap]:
-    """The same, given the times at which writes were acknowledged."""
+    """Yield each gap longer than ``GAP_S`` between the acknowledgement times ``ends_ns``, in chronological order."""
     for before, after in pairwise(sorted(ends_ns)):
         if after - before > GAP_S * _NS:
             active_faults = {

@@ -13,13 +13,13 @@ from free_ports import free_ports
 from tests.chaos.networks.api import HTTP, TEXT, Network
 
 START_S: Final = 30.0
-_UNPACKED: Final = Path(sys.prefix) / "debian"  # by scripts/lib/install-debian
+_UNPACKED: Final = Path(sys.prefix) / "debian"  # where scripts/lib/install-debian unpacks packages
 _PUBLISHED: Final = Path(__file__).parents[2] / "deploy/haproxy.cfg"
 _PROTOCOLS: Final = {"bind :7979": TEXT, "bind :7677": HTTP}
 
 
 def configuration(network: Network, hosts: Sequence[str], ports: dict[str, int]) -> str:
-    """Return the published ``haproxy.cfg`` with other addresses. ``ports`` has the balancer's port for each protocol."""
+    """Return ``deploy/haproxy.cfg`` with this cluster's addresses. ``ports`` maps each protocol to HAProxy's port."""
     lines = []
     for line in map(str.strip, _PUBLISHED.read_text("utf-8").splitlines()):
         if line.startswith("bind "):
@@ -38,7 +38,7 @@ def configuration(network: Network, hosts: Sequence[str], ports: dict[str, int])
 async def load_balancer(
     folder: Path, network: Network, hosts: Sequence[str]
 ) -> AsyncIterator[list[str]]:
-    """Run HAProxy where the clients are, and yield a URL for each app. Without ``hosts``, do nothing."""
+    """Run HAProxy on the clients' host, and yield one URL for each app. If ``hosts`` is empty, start nothing."""
     if not hosts:
         yield []
         return

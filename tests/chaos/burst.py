@@ -20,12 +20,12 @@ import raftq
 WORKERS: Final = 4
 _CHAOS_JOBS: Final = 16
 _CHAOS_BYTES: Final = 1_500_000  # all results must fit on the small disks of a chaos run
-_CHAOS_LEASE_S: Final = 6.0  # shorter than the burst on a limited link
+_CHAOS_LEASE_S: Final = 6.0  # shorter than the time to replicate all results over a throttled link
 _CHAOS_WAIT_S: Final = 90.0
 
 
 class Burst(NamedTuple):
-    """``seconds`` ends with the last commit."""
+    """The result of a burst. ``seconds`` is the time from the start of the workers until the last job is committed."""
 
     runs: int
     wrong_results: int
@@ -61,7 +61,10 @@ async def run_burst(url: str, jobs: int, result_bytes: int, lease_s: float) -> B
 
 
 async def check_burst(url: str, *, is_single_fault: bool = True) -> str:
-    """Run a burst in another process, and return the violation or "". Beside other faults, only wrong results count."""
+    """Run a burst in a subprocess, and return a violation message, or "" if there is none.
+
+    If other faults may be active, failed calls and repeated runs are tolerated, and only wrong results are violations.
+    """
     arguments = map(str, (url, _CHAOS_JOBS, _CHAOS_BYTES, _CHAOS_LEASE_S))
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __name__, *arguments,

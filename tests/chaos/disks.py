@@ -1,8 +1,10 @@
 """Small disks: a tmpfs for each node, which can be filled and emptied while the node runs.
 
-The node sees a directory; the ballast lies beside it on the same disk. Where nothing can be mounted there is an ordinary
-directory, and no fault that fills it. What a killed run has left is unmounted by the next one.
-Of a node that has left permanently an archive is kept, as its disk would take memory up to the end of the run.
+A disk is filled by writing a ballast file next to the node's data directory. Without the privilege to mount, a node
+gets an ordinary directory, and the faults that fill disks are skipped.
+
+A tmpfs uses memory, so the disk of a removed node is archived and unmounted. If a run is killed, the next run unmounts
+its disks.
 """
 
 import errno
@@ -13,24 +15,25 @@ import tarfile
 from pathlib import Path
 from typing import Final
 
-DISK_BYTES: Final = 192 << 20  # some log segments of 16 MiB, a snapshot, and room
-MIN_FREE_BYTES: Final = 48 << 20  # ``--min-disk-free-bytes``: so that a node notices in time
+DISK_BYTES: Final = 192 << 20  # enough for several log segments of 16 MiB and a snapshot
+# The nodes' ``--min-disk-free-bytes``. It is large enough for a node to refuse inserts before its disk is full.
+MIN_FREE_BYTES: Final = 48 << 20
 _CHUNK_BYTES: Final = 1 << 20
 _NAME: Final = "raftq-chaos-"
 
 
 def remove_leftovers() -> None:
-    """Unmount the disks of runs that are gone; their directories stay, empty."""
+    """Unmount the disks that killed runs have left behind. The empty mount points remain."""
     for line in Path("/proc/mounts").read_text().splitlines() if os.geteuid() == 0 else ():
         name, mount, *_ = line.split()
         process = name.removeprefix(_NAME)
         if name.startswith(_NAME) and process.isdigit() and not Path("/proc", process).exists():
-            path = mount.encode().decode("unicode_escape")  # a blank is \040
+            path = mount.encode().decode("unicode_escape")  # /proc/mounts escapes a space as \040
             subprocess.run(["umount", "--lazy", path], check=False, capture_output=True)
 
 
 def can_mount(folder: Path) -> bool:
-    """Try whether a disk can be mounted here."""
+    """Return whether this process can mount a tmpfs in ``folder``."""
     probe = Disk(folder / "trial-disk", folder / "trial", is_mounted=True)
     try:
         probe.open()
@@ -42,7 +45,7 @@ def can_mount(folder: Path) -> bool:
 
 
 class Disk:
-    """``data_dir`` leads to a directory on ``mount``, which is a disk of its own if ``is_mounted``."""
+    """A node's disk. ``data_dir`` is a symlink to a directory in ``mount``, which is a tmpfs if ``is_mounted``."""
 
     def __init__(self, mount: Path, data_dir: Path, *, is_mounted: bool) -> None:
         self._mount = mount
@@ -52,37 +55,38 @@ class Disk:
         self.is_archived = False
 
     def open(self) -> None:
-        """Make it.
+        """Create the data directory, and mount the tmpfs if the disk has one.
 
         Raises:
-            OSError, subprocess.CalledProcessError: it cannot be mounted.
+            OSError, subprocess.CalledProcessError: the mount has failed.
         """
         self._mount.mkdir(parents=True)
         if self.is_mounted:
             options = f"size={DISK_BYTES},mode=0700"
-            name = f"{_NAME}{os.getpid()}"  # whose it is: what a killed run has left can be removed
+            # The pid lets ``remove_leftovers`` recognize the disks of a killed run.
+            name = f"{_NAME}{os.getpid()}"
             command = ["mount", "-t", "tmpfs", "-o", options, name, str(self._mount)]
             subprocess.run(command, check=True, capture_output=True)
         (self._mount / "data").mkdir()
         self.data_dir.symlink_to(self._mount / "data")
 
     def close(self) -> None:
-        """Unmount and delete it."""
+        """Unmount the disk, and delete its files."""
         if self.is_mounted and os.path.ismount(self._mount):
             subprocess.run(["umount", "--lazy", str(self._mount)], check=False, capture_output=True)
         shutil.rmtree(self._mount, ignore_errors=True)
         self.data_dir.unlink(missing_ok=True)
 
     def save_copy(self) -> None:
-        """Have its files in an ordinary directory beside it, before it is closed."""
+        """Copy the node's files to an ordinary directory for debugging. Call this before ``close``."""
         if not self.is_archived:
             shutil.copytree(self._mount / "data", self._copy_path(), dirs_exist_ok=True)
 
     def archive(self) -> None:
-        """Nobody will use it again: have its files in an archive of that directory, and close it.
+        """Save the node's files as a tar archive, and close the disk.
 
         Raises:
-            OSError: there is no room for them. It stays as it is.
+            OSError: the archive could not be written. The disk then stays open.
         """
         archive = self._copy_path(".tar.gz")
         try:
@@ -103,12 +107,12 @@ class Disk:
         return used, free
 
     def resize(self, size_bytes: int) -> None:
-        """Change the size of the mounted disk, to no less than what it holds."""
+        """Resize the tmpfs. ``size_bytes`` must be at least the space in use."""
         command = ["mount", "-o", f"remount,size={size_bytes}", str(self._mount)]
         subprocess.run(command, check=True, capture_output=True)
 
     def fill(self, left_bytes: int = 0) -> None:
-        """Leave so much free, or less: what was free is the ballast's."""
+        """Grow the ballast file until at most ``left_bytes`` are free."""
         free = shutil.disk_usage(self._mount).free - left_bytes
         try:
             with self._ballast.open("ab", buffering=0) as file:
@@ -119,5 +123,5 @@ class Disk:
                 raise
 
     def remove_ballast(self) -> None:
-        """Give the space back."""
+        """Free the space that ``fill`` has used."""
         self._ballast.unlink(missing_ok=True)

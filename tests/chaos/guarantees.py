@@ -13,7 +13,11 @@ from tests.checkers.history import HARNESS_ERROR
 
 
 class Guarantee(NamedTuple):
-    """``evidence`` is a key of ``Result.counts``; ``kinds`` are those of the findings that violate it."""
+    """A guarantee in the report.
+
+    ``evidence`` names the counter in ``Result.counts`` that shows whether the guarantee was tested. A violation belongs
+    to this guarantee if its message starts with one of ``kinds``.
+    """
 
     text: str
     evidence: str
@@ -46,9 +50,10 @@ GUARANTEES: Final = (
               ("time run twice", "run without a time", "runs overlap")),
     Guarantee("No schedule stops", "schedules that ran after faults", ("schedule stopped", "time missed")),
     Guarantee("Runs follow the latest change of their schedule", "changes of schedules",
-              ("outdated arguments", "paused schedule ran", "deleted schedule ran", "schedule change lost", "run lost")),
+              ("outdated arguments", "paused schedule ran", "deleted schedule ran",
+               "schedule change lost", "run lost")),
     Guarantee("A backup can be restored (only with fault restore)", "restores", ("restore failed",)),
-    # This one also takes the findings of any kind that is not listed, so that none is dropped.
+    # Violations of an unlisted kind are attributed to this last guarantee, so that the report omits none.
     Guarantee("No node crashes or responds with an internal error", "node starts",
               ("node crashed", "unexpected response")),
 )  # fmt: skip
@@ -69,7 +74,7 @@ def guarantee_of(violation: str, guarantees: Sequence[Guarantee] = GUARANTEES) -
 
 
 def violations_of(results: Sequence[Result]) -> list[str]:
-    """Return the findings that are raftq's fault."""
+    """Return the findings that are violations of a guarantee."""
     return [
         finding
         for result in results
@@ -79,7 +84,7 @@ def violations_of(results: Sequence[Result]) -> list[str]:
 
 
 def errors_of(results: Sequence[Result]) -> list[str]:
-    """Return the findings that are the harness's fault."""
+    """Return the findings that are errors of the test harness."""
     return [
         finding
         for result in results

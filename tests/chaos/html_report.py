@@ -15,7 +15,8 @@ from typing import Any, Final
 from tests.chaos.report import Conclusion, say
 from tests.chaos.timeline import DISK, MEMORY, Timeline
 
-_MAX_POINTS: Final = 300  # of a line; a longer run is charted in wider intervals
+# The maximum number of points per line. A longer run is charted in wider intervals.
+_MAX_POINTS: Final = 300
 _FAULT_COLOR: Final = "#d1495b"
 _COLORS: Final = ("#1f77b4", "#ff7f0e", "#2ca02c", "#9467bd", "#8c564b", "#e377c2", "#17becf",
                   "#bcbd22", "#393b79", "#7f7f7f", "#d62728", "#637939")  # fmt: skip
@@ -40,7 +41,7 @@ for (const chart of charts) chart.on('plotly_relayout', () => {
 """
 
 Lines = dict[str, dict[int, float]]
-"""By the name of a line, its values by the number of the interval."""
+"""The data of a chart: line name -> index of a time interval -> value."""
 
 
 class Charts:
@@ -53,9 +54,8 @@ class Charts:
         self._start_s = min(times, default=0)
         self._length_s = max(times, default=0) - self._start_s + 1
         self._step_s = math.ceil(self._length_s / _MAX_POINTS)
-        self._colors: dict[str, str] = defaultdict(
-            cycle(_COLORS).__next__
-        )  # the same in all charts
+        # Lines with the same name have the same color in all charts.
+        self._colors: dict[str, str] = defaultdict(cycle(_COLORS).__next__)
 
     def figures(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield each chart with its title."""
@@ -149,7 +149,7 @@ def publish(
         try:
             _write(Path(path), title, conclusion, statistics, timeline)
             say(f"\nreport with charts: {Path(path).resolve()}")
-        except OSError as error:  # it must not cost the verdict
+        except OSError as error:  # the verdict must be printed even without a report
             say(f"\nthe report could not be written: {error}")
     say("\n".join(conclusion.lines()))
     return conclusion.verdict.value

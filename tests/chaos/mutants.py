@@ -1,6 +1,6 @@
-"""Mutants for real nodes: those of the simulation, and some that only real processes have.
+"""Deliberate bugs (mutants) that the chaos tests must detect. Most are shared with the simulation.
 
-``scripts/chaos --mutant NAME`` has them in all nodes of a run.
+``scripts/chaos --mutant NAME`` injects a bug into all nodes of a run.
 """
 
 import time
@@ -13,12 +13,12 @@ from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.core.machine import Machine
 from tests.simulation import mutants as simulated
 
-# These need what only a simulated process has: its clock, or its node.
+# These mutants access the simulated clock or node, so they cannot run in a real process.
 _SIMULATED_ONLY: Final = frozenset({"expire_by_the_local_clock", "members_of_now_in_snapshots"})
 
 
 def commit_alone(patch: Any) -> None:
-    """A leader takes for committed what its own disk has."""
+    """Make the leader commit entries as soon as they are on its own disk, without waiting for a majority."""
     send_round = Consensus.send_round
 
     def alone(self: Any) -> None:
@@ -30,7 +30,7 @@ def commit_alone(patch: Any) -> None:
 
 
 def expire_by_the_wall_clock(patch: Any) -> None:
-    """Each node ends leases by its own wall clock."""
+    """Make each node expire leases by its own wall clock instead of the timestamps in the log."""
     change = Machine.apply_without_hash
 
     def by_clock(self: Any, index: int, now_ms: int, *rest: Any) -> Any:
@@ -48,7 +48,7 @@ MUTANTS: Final[dict[str, Callable[[Any], None]]] = {
 
 @contextmanager
 def mutated(name: str) -> Iterator[None]:
-    """Have the bug of this name in this process."""
+    """Inject the named bug into this process during the block."""
     with ExitStack() as stack:
 
         def patch(target: Any, attribute: str, value: Any) -> None:

@@ -8,7 +8,7 @@ import math
 import time
 from typing import Final, NamedTuple
 
-ROUND_S: Final = 40.0  # of faults; healing and checking come after it
+ROUND_S: Final = 40.0  # how long a round injects faults; healing and checking take extra time
 OUTAGE_S: Final = 40.0
 NO_FAULTS: Final = "none"
 
@@ -120,7 +120,7 @@ class Options(NamedTuple):
     nodes: int = 3
     minutes: float = 1.0
     faults: tuple[str, ...] = ()  # names of faults or of groups; empty means all
-    proxies: bool = False  # even where namespaces are available
+    proxies: bool = False  # use TCP proxies even if network namespaces are available
     mutant: str = ""  # a bug to inject into the nodes
     only: int = 0  # run only this round, counted from 1
     keep: bool = False

@@ -1,11 +1,11 @@
-"""``raftqd`` as chaos runs it: the product's own, on a wall clock that the test sets, and perhaps with a bug.
+"""Run the real ``raftqd`` with hooks for fault injection, which environment variables control.
 
-``CHAOS_CLOCK`` names a file of eight bytes: nanoseconds by which this process's wall clock is off, read at every look.
-``CHAOS_HANGS`` names a file: while it is there, no sync ends; if it holds a number, each sync takes that many seconds.
+``CHAOS_CLOCK`` names an 8-byte file with the wall clock's offset in nanoseconds. The monotonic clock is unaffected.
+``CHAOS_HANGS`` names a file that blocks disk syncs while it exists, or delays them by the seconds that it contains.
 ``CHAOS_OBJECTS`` names a directory, in which the process reports its number of Python objects.
 ``CHAOS_EVENT_WINDOW`` replaces the size of the window of recent events, in bytes.
-``CHAOS_MUTANT`` names a bug of ``tests.chaos.mutants``, ``CHAOS_NAMESPACE`` the network namespace to be in. Nothing else
-differs: monotonic clocks are the machine's.
+``CHAOS_MUTANT`` names a bug from ``tests.chaos.mutants`` to inject.
+``CHAOS_NAMESPACE`` names the network namespace to enter.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ _OFFSET: Final = struct.Struct("=q")
 
 
 class WallClock:
-    """A wall clock that another process sets. Missing file: it is right."""
+    """A wall clock offset that the test and a node share through a memory-mapped file. It is initially zero."""
 
     def __init__(self, path: Path) -> None:
         path.touch()
@@ -46,21 +46,21 @@ class WallClock:
             self._shared = mmap.mmap(file.fileno(), _OFFSET.size)
 
     def set(self, offset_ns: int) -> None:
-        """Be off by so much from now on."""
+        """Set the clock's offset from the real time."""
         _OFFSET.pack_into(self._shared, 0, offset_ns)
 
     def offset_ns(self) -> int:
-        """By how much it is off."""
+        """Return the clock's offset from the real time."""
         offset_ns: int = _OFFSET.unpack_from(self._shared)[0]
         return offset_ns
 
     def shifted(self, time_ns: Callable[[], int]) -> Callable[[], int]:
-        """The clock as a process sees it."""
+        """Return a clock function that adds the current offset to ``time_ns``."""
         return lambda: time_ns() + self.offset_ns()
 
 
 def exit_with_parent() -> None:
-    """End at once when the run has ended without ending us: no node outlives it."""
+    """Start a thread that exits this process when its parent dies, so that a killed run leaves no orphans."""
     parent = os.getppid()
 
     def watch() -> None:
@@ -72,7 +72,7 @@ def exit_with_parent() -> None:
 
 
 def report_objects() -> None:
-    """Keep the number of allocated Python objects in a file named after the pid: any table that leaks raises it."""
+    """Write the number of allocated Python objects to a file every second, so that the soak test can detect leaks."""
 
     def report(path: Path) -> None:
         with path.open("wb", buffering=0) as file:
@@ -86,7 +86,7 @@ def report_objects() -> None:
 
 
 def install_sync_stalls(stall_file: Path) -> None:
-    """Let no sync of this process's disk begin while a file is there, or delay each by the seconds in that file."""
+    """Make disk syncs block while ``stall_file`` exists. If it contains a number, delay them by that many seconds."""
     from raftq_cluster.backends.raft.storage import runners
 
     for runner in (runners.AioRunner, runners.ThreadRunner):
@@ -106,14 +106,16 @@ def install_sync_stalls(stall_file: Path) -> None:
             else:
                 submit(*job)
 
-        runner.submit = delayed  # type: ignore[method-assign,assignment] # it takes the same
+        runner.submit = delayed  # type: ignore[method-assign,assignment] # the wrapper takes the same arguments
 
 
 def main() -> None:
     """Run a node."""
     if namespace := os.environ.get(NAMESPACE):
-        enter(namespace)  # before there are other threads, which would stay where they are
-    tune_memory()  # or these two threads would add malloc arenas, which a real node lacks
+        # Entering a namespace affects only the calling thread, so do it before starting other threads.
+        enter(namespace)
+    # Limit malloc arenas before the next two calls start threads, so that memory use matches a real node's.
+    tune_memory()
     exit_with_parent()
     report_objects()
     if path := os.environ.get(CLOCK):
@@ -125,7 +127,7 @@ def main() -> None:
     if size := os.environ.get(EVENT_WINDOW):
         from raftq_cluster.service.events import window
 
-        window.WINDOW_BYTES = int(size)  # type: ignore[misc] # no setting changes it
+        window.WINDOW_BYTES = int(size)  # type: ignore[misc] # this constant has no setting
     from raftq_cluster.process import cli
 
     mutation: object = nullcontext()

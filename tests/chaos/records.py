@@ -8,7 +8,7 @@ from tests.checkers.history import Call, History
 
 
 def write(history: History, path: Path) -> None:
-    """One line for each call, in the order in which they began; then what was left, and the small histories."""
+    """Write one line for each call, then for each remaining task, and then for each linearizability history."""
     with path.open("w", encoding="utf-8") as file:
         for call in history.calls:
             file.write(json.dumps(_line(call), default=_plain) + "\n")

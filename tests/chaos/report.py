@@ -31,7 +31,7 @@ def say(line: str) -> None:
 def statistics(
     options: Options, network: str, results: Sequence[Result], seconds: float
 ) -> Iterator[str]:
-    """Yield what was run, and the :func:`tables`."""
+    """Yield a line with the parameters of the run, followed by the :func:`tables`."""
     rounds = _plural(sum(result.number > 0 for result in results), "round")
     yield ""
     yield f"{options.node_count} nodes with {network}, seed {options.seed}: {rounds} in {seconds:.0f} s"
@@ -119,7 +119,7 @@ def conclusion(
             findings += (f"  {finding[:_MAX_FINDING_LENGTH]}" for finding in found[:_MAX_FINDINGS])
     counts = sum((result.counts for result in results), Counter[str]())
     violated = Counter(guarantee_of(finding, guarantees) for finding in violations)
-    # A finding ends its round before all checks have run, so the other guarantees have not passed.
+    # A violation or error ends the round before all checks have run, so the other guarantees cannot be marked "ok".
     without_violation = "incomplete" if findings and not is_complete else "ok"
     checks = []
     for guarantee in guarantees:

@@ -1,10 +1,10 @@
-"""``scripts/e2e shards``: two shards on five machines, under clients that ask nodes of the other shard.
+"""``scripts/e2e shards``: test failover in two shards on five machines, with requests forwarded between shards.
 
-    main    m1 m2 m3       keeps /shop
-    mail    m3 m4 m5       keeps /mail; m3 runs two nodes
+    main    m1 m2 m3       owns /shop
+    mail    m3 m4 m5       owns /mail; m3 runs two nodes
 
-The machines are network namespaces. The program kills the leader of ``mail`` and puts another node in its place. Then
-it kills a majority. It says how long the clients had to wait, and whether a task was lost or done twice.
+The machines are network namespaces. The test kills the leader of ``mail``, replaces that node, and then kills a
+majority of the shard. It reports how long clients waited, and whether a task was lost or completed twice.
 """
 
 import asyncio
@@ -28,16 +28,16 @@ SHARDS: Final = {"main": ("m1", "m2", "m3"), "mail": ("m3", "m4", "m5")}
 HTTP = 7677
 PEER = 7678
 TEXT_PORT = 7979
-PORT_OFFSET: Final = 10  # is added to the ports of the second node of a machine
-MAX_FAILOVER_S: Final = 1.0  # while a leader is killed
-MAX_HEALTHY_S: Final = 0.5  # for the queues of a shard that is well
-CALL_S: Final = 5.0  # as an App waits for a node
-MAX_REFUSAL_S: Final = 6.0  # until a client knows that a shard can do nothing
-# Until the last node of a shard knows that the others are gone. If it leads, it logs calls until it steps down, and their
-# outcome is unknown.
+PORT_OFFSET: Final = 10  # added to the ports of the second node on a machine
+MAX_FAILOVER_S: Final = 1.0  # the longest allowed wait while a shard's leader is replaced
+MAX_HEALTHY_S: Final = 0.5  # the longest allowed wait for a queue on the healthy shard
+CALL_S: Final = 5.0  # the clients' timeout, which equals the default of an ``App``
+MAX_REFUSAL_S: Final = 6.0  # a request to a shard without a quorum must fail within this time
+# The time that a shard's last node needs to detect the loss of its quorum. Until then, a leader still appends requests
+# to its log, so they end with an unknown outcome instead of a refusal.
 DETECTION_S: Final = 2.5
 OBSERVED_S: Final = 8.0
-LEASE_S: Final = 5.0  # a task whose claim was lost with a node is free after that
+LEASE_S: Final = 5.0  # if the response to a claim is lost, the task is ready again after this time
 PAUSE_S: Final = 0.1
 
 
@@ -48,44 +48,44 @@ class Member(NamedTuple):
     shard: str
     host: str
     ip: str
-    port_offset: int  # is added to its ports
+    port_offset: int  # added to each default port
 
     def address(self, port: int) -> str:
-        """Give the address of one of its ports, as HOST:PORT."""
+        """Return the node's HOST:PORT for a listener with the given default port."""
         return f"{self.ip}:{port + self.port_offset}"
 
 
 class Load:
-    """A client that inserts tasks into a queue and does them, all through the same nodes."""
+    """A client that inserts, claims and deletes the tasks of one queue, through the nodes in ``url``."""
 
     def __init__(self, url: str, queue: str) -> None:
-        self.error = ""  # the code of the last one
+        self.error = ""  # the code of the most recent error
         self.is_stopping = False
         self.anomalies = 0  # tasks that were lost, or done twice
         self._url = url
         self._queue = queue
-        self._longest_s = 0.0  # of a cycle
-        self._begin_s = 0.0  # of this one
+        self._longest_s = 0.0  # the duration of the slowest iteration
+        self._begin_s = 0.0  # when the current iteration began
         self._inserted: set[str] = set()
         self._done = Counter[str]()
-        self._maybe_deleted: set[str] = set()  # whose end has an unknown outcome
+        self._maybe_deleted: set[str] = set()  # tasks whose deletion has an unknown outcome
 
     def __str__(self) -> str:
         return f"{self.longest_s:.2f} s {self.error}".strip()
 
     @property
     def longest_s(self) -> float:
-        """How long the client has waited at most, also if it still does."""
+        """The duration of the slowest iteration, including the iteration in progress."""
         return max(self._longest_s, time.monotonic() - self._begin_s)
 
     def reset_measurement(self) -> None:
-        """Forget what was."""
+        """Reset the longest wait and the last error."""
         self._longest_s = 0.0
         self._begin_s = time.monotonic()
         self.error = ""
 
     async def run(self) -> None:
-        """Work until ``is_stopping``."""
+        """Insert, claim and delete tasks until ``is_stopping`` is set."""
         async with raftq.AsyncClient(self._url, timeout=CALL_S) as client:
             while not self.is_stopping:
                 self._begin_s = time.monotonic()
@@ -97,7 +97,7 @@ class Load:
                 self._longest_s = self.longest_s
 
     async def try_insert(self) -> str:
-        """Make one more call to insert a task, and give the code of its error; "" if it succeeds."""
+        """Try to insert a task. Return the error code, or "" on success."""
         async with raftq.AsyncClient(self._url, timeout=CALL_S) as client:
             try:
                 await client.put(self._queue, 1)
@@ -111,13 +111,14 @@ class Load:
             try:
                 await client.delete(task)
             except raftq.OutcomeUnknown:
-                self._maybe_deleted.add(task.id)  # it is gone, or comes again
+                # The task is either deleted or will be redelivered.
+                self._maybe_deleted.add(task.id)
                 raise
             self._done[task.id] += 1
         return len(tasks)
 
     async def drain_and_check(self) -> str:
-        """Do what is left, and say what became of all tasks."""
+        """Drain the queue, count the lost and duplicated tasks, and return a summary."""
         async with raftq.AsyncClient(self._url) as client:
             while (await client.queues(exact=[self._queue])) or await self._work(client):
                 await self._work(client)
@@ -154,7 +155,7 @@ class Shards:
             self._make(member, "--initial-cluster", cluster)
 
     def members_of(self, shard: str) -> list[Member]:
-        """Give the nodes of a shard."""
+        """Return the nodes of a shard."""
         return [member for member in self.members.values() if member.shard == shard]
 
     def _write_file(self) -> None:
@@ -177,7 +178,7 @@ class Shards:
         await asyncio.gather(*[asyncio.to_thread(self.processes[id_].start) for id_ in ids])
 
     async def replace(self, dead: str) -> None:
-        """Put a new node in the place of a dead one. The file of the shards does not name it."""
+        """Replace a dead node with a new node that is not listed in ``shards.toml``."""
         lost = self.members.pop(dead)
         new = lost._replace(id=f"{dead}-new", port_offset=lost.port_offset + 2 * PORT_OFFSET)
         others = self.members_of(lost.shard)
@@ -188,7 +189,7 @@ class Shards:
         self.members[new.id] = new
 
     async def leader(self, shard: str) -> str:
-        """Name the node that leads a shard."""
+        """Wait until a shard has a leader, and return the leader's id."""
         while True:
             for member in self.members_of(shard):
                 with suppress(raftq.RaftqError):
@@ -199,7 +200,7 @@ class Shards:
 
 
 class Checker:
-    """Says what was seen, and remembers whether all of it was good."""
+    """Prints the result of each check, and tracks whether all checks have passed."""
 
     has_passed = True
 
@@ -209,7 +210,7 @@ class Checker:
 
 
 async def run_scenario(network: Namespaces, folder: Path) -> bool:
-    """Run everything, and tell whether all went well."""
+    """Run the scenario, and return whether all checks have passed."""
     shards = Shards(folder, network)
     checker = Checker()
     url, other = (
@@ -269,7 +270,7 @@ async def kill_majority(shards: Shards, checker: Checker, loads: Sequence[Load])
         and elapsed_s < MAX_REFUSAL_S
         and shop.longest_s < MAX_HEALTHY_S,
     )
-    # A call that was on its way when they died may be done, so its outcome is unknown, as it is without shards.
+    # A call that was in flight when the nodes were killed may still be applied, so an unknown outcome is allowed.
     has_failed_promptly = (
         mail.error in {"unavailable", "outcome_unknown"} and mail.longest_s < MAX_REFUSAL_S
     )
@@ -279,7 +280,7 @@ async def kill_majority(shards: Shards, checker: Checker, loads: Sequence[Load])
 
 @asynccontextmanager
 async def measuring(loads: Sequence[Load]) -> AsyncIterator[None]:
-    """Measure how long the clients wait while something happens, and for a while after it."""
+    """Measure the clients' longest wait during the block and for ``OBSERVED_S`` afterwards."""
     for load in loads:
         load.reset_measurement()
     yield
@@ -287,7 +288,7 @@ async def measuring(loads: Sequence[Load]) -> AsyncIterator[None]:
 
 
 async def main() -> int:
-    """Make the machines, and run the trial in the place of the clients."""
+    """Create the network, run the scenario from the clients' namespace, and return the exit code."""
     if why := await why_unavailable():
         print(f"network namespaces cannot be made: {why}", file=sys.stderr)  # noqa: T201
         return 2

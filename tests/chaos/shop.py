@@ -1,12 +1,12 @@
 """The application of a chaos run: jobs, batch jobs, a workflow and a stream, with default timeouts and leases.
 
-Jobs that poll, a strict function and a slow group test that every job gets its turn.
+Polling jobs, strictly ordered jobs and a group of slow jobs test that no job is starved or reordered.
 
 usage: python -m tests.chaos.shop PATH HOST:PORT...|URL...
 
-For each address, it runs an ``App`` and a worker whose URL begins with that one. A URL is used alone.
-It prints a JSON line for each call
-and each run of a function, which ``application`` checks. When its input ends, it completes its calls and exits.
+For each HOST:PORT, the program runs an ``App`` and a worker that try this node first, and fail over to the others. For
+each URL, they use only that URL. The program prints a JSON line for each call and each run of a function, which
+``application`` checks. When its standard input is closed, it completes its calls and exits.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from typing import Final
 
 import raftq
 
-STEP_S: Final = 2.0  # so that nearly every fault hits a running step
+STEP_S: Final = 2.0  # a workflow step is slow, so that nearly every fault hits a running step
 BETWEEN_CALLS_S: Final = 0.2
 CHUNKS: Final = 5
 BATCH_SIZE: Final = 4
@@ -41,7 +41,7 @@ async def echo(name: str) -> str:
 
 
 async def echo_all(names: list[str]) -> list[str]:
-    """Fail as a whole for a poison item. The check of repeated work sees only the calls that succeed."""
+    """Return the names, or fail the whole batch if it has a poison item. Only successful runs are recorded."""
     if any(name.endswith("poison") for name in names):
         raise OSError("poison")
     for name in names:
@@ -73,7 +73,7 @@ def succeed(name: str) -> None:
 
 
 async def poll(name: str, awaited: str = "", run_s: float = 0.0) -> None:
-    """Poll until the job ``awaited`` has run. If that one never gets its turn, neither ends."""
+    """Snooze repeatedly until the job ``awaited`` has run. If that job is starved, this job never finishes."""
     if awaited and awaited not in succeeded:
         await asyncio.sleep(run_s)
         raise raftq.Snooze(0.1)
@@ -81,7 +81,7 @@ async def poll(name: str, awaited: str = "", run_s: float = 0.0) -> None:
 
 
 async def book(group: str, position: int) -> None:
-    """The first job of each group fails once, and is retried when all others are ready."""
+    """Record the start of a job. The first job of each group fails once, and later jobs must wait for its retry."""
     record("start", group, position)
     if position == 0 and raftq.current_job().task.attempt == 0:
         raise raftq.RetryError("the first attempt fails", delay=SLOW_S)
@@ -89,7 +89,7 @@ async def book(group: str, position: int) -> None:
 
 
 def wait_for_runs(names: Sequence[str]) -> bool:
-    """Wait for jobs whose enqueue was acknowledged. It sends no request, which might wake a worker that is stuck."""
+    """Wait until these jobs have run. Send no request, because a request could wake a stuck worker and hide a bug."""
     record("enqueued", *names)
     while not succeeded.issuperset(names):
         time.sleep(BETWEEN_CALLS_S)
@@ -117,7 +117,7 @@ class Shop:
         return self._echo.enqueue(name).result("5m") == name
 
     def batch(self, name: str) -> bool:
-        """Fill one batch, and leave one to its ``wait``. Only the poison job may fail."""
+        """Enqueue one full and one partial batch, including a poison job. Only the poison job may fail."""
         names = [f"{name}/{number}" for number in range(BATCH_SIZE + 1)]
         with self._app.batch():
             poison, *jobs = [
@@ -140,7 +140,7 @@ class Shop:
         return chunks == list(range(CHUNKS))
 
     def polling(self, name: str) -> bool:
-        """Older jobs use up their function's rate until a newer one has run."""
+        """Check that a new job runs although older jobs, which poll for it, use up the function's rate limit."""
         older = [f"{name}/{number}" for number in range(2)]
         with self._app.batch():
             for job_name in older:
@@ -149,7 +149,7 @@ class Shop:
         return wait_for_runs([*older, name])
 
     def slow_group(self, name: str) -> bool:
-        """A slow group uses up its function's slots until a later job of another group has run."""
+        """Check that a job of another group runs although a slow group fills the function's concurrency limit."""
         slow = [f"{name}/{number}" for number in range(3)]
         with self._app.batch():
             for job_name in slow:
@@ -158,7 +158,7 @@ class Shop:
         return wait_for_runs([*slow, name])
 
     def strict(self, name: str) -> bool:
-        """In each of two groups, the job that is enqueued first becomes ready last."""
+        """Run two strictly ordered groups. The first job enqueued in each is delayed, so it must run last."""
         groups = [f"{name.rsplit(maxsplit=1)[-1]}/{suffix}" for suffix in "ab"]
         with self._app.batch():
             for group in groups:
@@ -176,7 +176,7 @@ def repeat(call: Callable[[str], bool], path: str, is_over: threading.Event) -> 
         try:
             error = "" if call(f"{call.__name__} {path}/{number}") else "a wrong result"
             is_retryable = False
-        except Exception as raised:  # noqa: BLE001 - the checks decide
+        except Exception as raised:  # noqa: BLE001 - ``application`` decides whether the error is a violation
             error = repr(raised)
             is_retryable = getattr(raised, "retryable", False)
         record("call", call.__name__, paused_ns, began_ns, time.monotonic_ns(), error, is_retryable)
@@ -199,7 +199,7 @@ def main(prefix: str, *addresses: str) -> None:
     is_over.set()
     for caller in callers:
         caller.join()
-    os._exit(0)  # the workers still run
+    os._exit(0)  # exit without waiting for the worker threads
 
 
 if __name__ == "__main__":

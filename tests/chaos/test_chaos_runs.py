@@ -1,6 +1,6 @@
-"""The bounded part of chaos, for CI: short runs of real nodes that are clean, and mutants that are not.
+"""Short chaos runs for CI: correct nodes must pass, and nodes with an injected bug must fail.
 
-``scripts/chaos`` runs longer ones.
+Use ``scripts/chaos`` for longer runs.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ PASSED = "\nPASSED: "
 
 
 def chaos(*flags: str) -> subprocess.CompletedProcess[str]:
-    """Run it to its end."""
+    """Run the chaos test with these flags, and wait for it to exit."""
     return run_module("tests.chaos", "--report", "", *flags, cwd=REPOSITORY, timeout_s=RUN_S)
 
 
@@ -62,7 +62,7 @@ def test_chaos_run_finds_no_violation(
     assert re.search(r"^ok +No schedule stops", result.stdout, re.MULTILINE)
     assert re.search(r"^ok +Every job gets its turn", result.stdout, re.MULTILINE)
     assert re.search(r"^ok +The jobs of a strict group", result.stdout, re.MULTILINE)
-    assert not (tmp_path / "out").exists()  # a good run leaves nothing
+    assert not (tmp_path / "out").exists()  # a passing run deletes its files
     assert "<h2>Memory (MiB)</h2>" in (tmp_path / "report.html").read_text()
 
 
@@ -78,7 +78,7 @@ def test_chaos_run_works_with_proxies_instead_of_namespaces(tmp_path: Path) -> N
     ("bug", "faults", "minutes", "finding"),
     [
         ("pass_over_keys", "none", "0.05", "VIOLATION: different response"),
-        # These two end at the first violation, because the diverging node stops itself.
+        # The next two runs end early, because a node exits when it detects that its state has diverged.
         ("commit_alone", "isolate_leader", "0.5", "VIOLATION: "),
         ("expire_by_the_wall_clock", "none", "0.5", " differs from that of "),
         ("expire_early", "none", "0.05", "VIOLATION: overlapping leases"),
@@ -88,7 +88,7 @@ def test_chaos_run_works_with_proxies_instead_of_namespaces(tmp_path: Path) -> N
 def test_chaos_catches_the_mutant(
     bug: str, faults: str, minutes: str, finding: str, tmp_path: Path
 ) -> None:
-    # A run lasts for a time, not for a number of calls. If the machine lets little happen in it, a longer one follows.
+    # On a busy machine, a short run may make too few calls to trigger the bug. In that case, try a longer run.
     for length in (minutes, "0.6"):
         out = tmp_path / length
         result = chaos("--mutant", bug, "--faults", faults, "--minutes", length, "--seed", "1",
@@ -150,10 +150,10 @@ def test_terminated_chaos_run_leaves_no_node_network_or_disk(tmp_path: Path) -> 
 
 
 def processes_in(folder: Path) -> list[Path]:
-    """Processes whose working directory it is."""
+    """Return the ``/proc`` links of the processes whose working directory is ``folder``."""
     found = []
     for link in Path("/proc").glob("[0-9]*/cwd"):
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has exited meanwhile
             found += [link] if link.readlink() == folder else []
     return found
 
@@ -199,7 +199,7 @@ def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
     assert str(tmp_path / "mount") not in Path("/proc/mounts").read_text()
     with tarfile.open(tmp_path / "data-data.tar.gz") as kept:
         assert kept.getmember("data-data/file").size == 1 << 16
-        assert len(kept.getmembers()) == 2  # without the ballast
+        assert len(kept.getmembers()) == 2  # the directory and the file, but not the ballast
 
 
 def require_mounts(folder: Path) -> None:

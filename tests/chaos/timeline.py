@@ -1,4 +1,4 @@
-"""What happened when during a run: the requests, the faults, and the resources that each process used.
+"""The timeline of a run: the requests, the faults, and the resource usage of each process.
 
 All times are those of the monotonic clock, which the processes of a machine share.
 """
@@ -51,7 +51,7 @@ class Timeline:
     samples: list[Sample] = field(default_factory=list)
 
     def add_request(self, kind: str, began_s: float, ended_s: float, *, is_timed: bool) -> None:
-        """Add an acknowledged request. The duration of a long poll is no latency, so it is not timed."""
+        """Count an acknowledged request. Record its latency only if ``is_timed``, which is false for long polls."""
         self.acknowledged[int(ended_s), kind] += 1
         if is_timed:
             self.latencies_s[int(ended_s)].append(ended_s - began_s)
@@ -78,7 +78,7 @@ class Timeline:
 
 
 def usage(pid: int, data_dir: Path | None = None) -> dict[str, float]:
-    """Return what a process uses, by resource; nothing if it has ended."""
+    """Return a process's usage of each resource, or an empty dict if the process has exited."""
     with suppress(OSError):
         used: dict[str, float] = {
             DESCRIPTORS: len(list(Path(f"/proc/{pid}/fd").iterdir())),

@@ -1,1 +1,1 @@
-"""What must be true of a run, whatever happened in it. Pure: records in, sentences out."""
+"""Checkers in the style of Jepsen: pure functions that take a history, and yield a message for each violation."""

@@ -1,41 +1,44 @@
-"""What clients asked and were told: the records that checkers examine."""
+"""The history of a run: the clients' requests and responses, which the checkers examine."""
 
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq_cluster.core.outcomes import TaskRow
 
-DONE: Final = "done"  # the machine has answered, be it with a refusal
-REFUSED: Final = "refused"  # certainly not done
-UNKNOWN: Final = "unknown"
-SQL_INSERT: Final = "insert"  # the kind of a call of ``raftq.insert``; its outcome is the ids
+# The statuses of a call. They correspond roughly to Jepsen's ok, fail and info.
+DONE: Final = "done"  # the state machine has processed the request, and applied or rejected it
+REFUSED: Final = "refused"  # the request has definitely had no effect
+UNKNOWN: Final = "unknown"  # the request may or may not have been applied
+# The ``kind`` of a call that inserts tasks with the SQL function ``raftq.insert``. Its outcome is the new task ids.
+SQL_INSERT: Final = "insert"
 # The prefix of a finding that is a failure of the test itself, not a violation of a guarantee.
 HARNESS_ERROR: Final = "harness error: "
 
 
 @dataclass(slots=True)
 class Call:
-    """One request of one client, with all its attempts. Times are nanoseconds of the world."""
+    """One request of one client, including its retries. Times are on a clock that all clients share."""
 
     client: str
     kind: str  # claim, modify, renew, settle, configure, read
     began_ns: int
-    operation: Any = None  # as the last attempt had it
-    tags: tuple[str, ...] = ()  # of the values that it inserts
+    operation: Any = None  # the operation of the last attempt
+    tags: tuple[str, ...] = ()  # the unique tags of the inserted values
     ended_ns: int = 0
     status: str = UNKNOWN
     index: int = 0
     outcome: Any = None
     node: str = ""
     attempts: int = 0
-    repeats: list[Any] = field(default_factory=list)  # what the same key was answered later
-    met_full_store: bool = False  # it was refused since the store held as much as it may
-    deletes: tuple[str, ...] = ()  # ids of tasks that it completes, if it is a settle
+    # The outcomes of later requests with the same idempotency key.
+    repeats: list[Any] = field(default_factory=list)
+    met_full_store: bool = False  # an attempt was refused because of the storage limit
+    deletes: tuple[str, ...] = ()  # for a settle call, the ids of the tasks that it deletes
 
 
 @dataclass(slots=True)
 class History:
-    """One run. ``final_tasks`` is what a final linearizable listing had, by id."""
+    """The history of one run. ``final_tasks`` has the tasks that a final linearizable read returned, by id."""
 
     calls: list[Call] = field(default_factory=list)
     final_tasks: dict[str, TaskRow] = field(default_factory=dict)

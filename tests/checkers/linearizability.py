@@ -1,25 +1,26 @@
-"""Whether a history of calls that overlap could have been one after the other.
+"""Check whether a concurrent history is linearizable with respect to a sequential model.
 
-The search of Wing and Gong, with the memory of Lowe: a set of calls that were placed already and the state that
-they led to are looked at once. A call whose outcome is not known has no end and may be left out. Source: Wing and Gong,
-"Testing and Verifying Concurrent Objects" (1993); Lowe, "Testing for Linearizability" (2017).
+This is Wing and Gong's search with Lowe's memoization: each pair of a set of linearized calls and a model state is
+visited once. A call with an unknown outcome has no end time, and may be omitted.
+
+Sources: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993); Lowe, "Testing for Linearizability" (2017).
 """
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, Final
 
 FOREVER_NS: Final = 1 << 62
-MAX_NODES: Final = 200_000  # of the search; beyond, nothing is known
+MAX_NODES: Final = 200_000  # the search gives up after visiting this many states
 
 Step = tuple[int, int, Any]
-"""(began, ended or FOREVER_NS, what was asked and answered)."""
+"""A call: (start time, end time or FOREVER_NS if its outcome is unknown, the operation with its result)."""
 
 Model = Callable[[Any, Any], Iterable[Hashable]]
-"""(state, step) -> the states to which that step can lead from there: none if it cannot be."""
+"""A function from (state, operation) to the possible next states. It returns none if the operation is illegal."""
 
 
 def is_linearizable(steps: Sequence[Step], start: Hashable, model: Model) -> bool | None:
-    """Search for an order. None: the search was given up."""
+    """Return whether the history is linearizable, or None if the search exceeds ``MAX_NODES``."""
     ordered = sorted(steps, key=lambda step: step[0])
     required = sum(1 << position for position, step in enumerate(ordered) if step[1] < FOREVER_NS)
     seen: set[tuple[int, Hashable]] = set()
@@ -41,7 +42,10 @@ def is_linearizable(steps: Sequence[Step], start: Hashable, model: Model) -> boo
 
 
 def _candidates(ordered: Sequence[Step], linearized: int) -> list[int]:
-    """The calls that may come next: those that began before any other unplaced one had ended."""
+    """Return the positions of the calls that can be linearized next.
+
+    A call qualifies if no other remaining call ended before it began. ``linearized`` is a bit set of positions.
+    """
     first_end = min(
         (step[1] for position, step in enumerate(ordered) if not linearized >> position & 1),
         default=FOREVER_NS,
@@ -54,9 +58,9 @@ def _candidates(ordered: Sequence[Step], linearized: int) -> list[int]:
 
 
 def register(state: Any, step: Any) -> Iterable[Hashable]:
-    """One task that is created, read, and changed by version. State: None or (version, value).
+    """Model a task as a compare-and-set register. The state is (version, value), or None before the task exists.
 
-    A task of an id that was used before begins above 0: its first version is None until a read has seen it.
+    A task with a reused id starts at a version above 0, so the model's version is None until a read reveals it.
     """
     if step[0] == "read":
         is_first = state is not None and step[1] is not None and state == (None, step[1][1])
@@ -77,11 +81,11 @@ def register(state: Any, step: Any) -> Iterable[Hashable]:
 
 
 def small_queue(state: Any, step: Any) -> Iterable[Hashable]:
-    """Tasks that are inserted, and claimed permanently. State: the frozen set of those that can be."""
+    """Model an unordered queue whose leases never expire. The state is the set of ids that can be claimed."""
     kind, id_ = step
     if kind == "insert":
         return [state | {id_}]
-    if id_ is None:  # it is not known what was claimed
+    if id_ is None:  # the claim's outcome is unknown, so it may have taken any task
         return [state - {taken} for taken in sorted(state)]
     if not id_:
         return [] if state else [state]

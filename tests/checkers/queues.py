@@ -1,6 +1,6 @@
-"""What must hold of queues and of links between tasks: limits, an order of work, and a full store that can be drained.
+"""Check task dependencies, the limits of queues, and that a full store can be drained.
 
-Each check takes a ``History`` and gives a sentence for each violation.
+Each check takes a ``History`` and yields a message for each violation.
 """
 
 from collections.abc import Iterator, Sequence
@@ -11,18 +11,19 @@ from raftq_cluster.core.outcomes import TaskRow
 from tests.checkers.history import REFUSED, Call, History
 from tests.checkers.tasks import deleted_ids, is_acknowledged_write, written_rows
 
-LIMITED: Final = "/few"  # the queue that has a limit on its held tasks, once it was configured
+LIMITED: Final = "/few"  # the queue that the workload configures with the limits below
 MAX_RUNNING: Final = 2
 MAX_CLAIMS: Final = 1
 
 
 def dependency_order(history: History) -> Iterator[str]:
-    """A task is claimed only after those have ended that it waits for, and then it waits no longer."""
+    """Check that a task is claimed only after its dependencies are deleted, and does not stay blocked afterwards."""
     deleted_at = {
         id_: call.index
         for call in history.calls
         if call.attempts <= 1
-        and is_acknowledged_write(call)  # else its entry may be an earlier one
+        # A retried call may have been applied before the log index that it reports.
+        and is_acknowledged_write(call)
         for id_ in deleted_ids(call)
     }
     dependencies = {id_: ids for call in history.done("modify") for id_, ids in links_of(call)}
@@ -37,27 +38,27 @@ def dependency_order(history: History) -> Iterator[str]:
 
 
 def links_of(call: Call) -> Iterator[tuple[str, Sequence[str]]]:
-    """What a call has inserted with others that must end before."""
+    """Yield (task id, ids of its dependencies) for each task with dependencies that a call has inserted."""
     if is_acknowledged_write(call) and call.operation and call.operation[0] == op.MODIFY:
         for position, ids in op.links_of(call.operation):
             yield call.outcome.inserted[position].id, ids
 
 
 def _configure_indexes(history: History) -> list[int]:
-    """Return the entries that have configured the queue with limits."""
+    """Return the log indexes at which the queue ``LIMITED`` was configured."""
     calls = history.done("configure")
     return [call.index for call in calls if op.Configure(*call.operation).pattern == LIMITED]
 
 
 def concurrency_limit(history: History) -> Iterator[str]:
-    """Of a queue with a limit, no more tasks are held at once."""
+    """Check the concurrency limit of the queue ``LIMITED``, from the time when it was first configured."""
     known = _configure_indexes(history)
     if known:
         yield from concurrency_violations(history, LIMITED, min(known))
 
 
 def expired_lease_limit(history: History) -> Iterator[str]:
-    """Of a queue with ``max_expired_leases``, no task is claimed again whose leases have expired so often in a row."""
+    """Check that a task is not claimed again after ``max_expired_leases`` consecutive leases have expired."""
     known = _configure_indexes(history)
     since = min(known, default=0)
     exempt_ids = {
@@ -77,9 +78,10 @@ def expired_lease_limit(history: History) -> Iterator[str]:
 
 
 def concurrency_violations(history: History, queue: str, since: int = 0) -> Iterator[str]:
-    """The same of a queue that has its limit from an entry on."""
+    """Check that no claim after log index ``since`` leaves more than ``MAX_RUNNING`` tasks of a queue leased."""
     rows: dict[str, list[tuple[int, TaskRow]]] = {}
-    touched: dict[str, list[int]] = {}  # by which entries a hold may have ended; 0: not known
+    # For each task, the log indexes at which its lease may have been released. 0 means an unknown index.
+    touched: dict[str, list[int]] = {}
     for call in history.calls:
         for row in written_rows(call):
             rows.setdefault(row.id, []).append((call.index, row))
@@ -93,7 +95,10 @@ def concurrency_violations(history: History, queue: str, since: int = 0) -> Iter
         others = [id_ for id_ in rows if id_ not in claimed_ids and _is_held(
             queue, rows[id_], touched.get(id_, []), call.index, claimed[0].modified)]  # fmt: skip
         if len(claimed_ids) + len(others) > MAX_RUNNING:
-            yield f"limit exceeded: {claimed_ids} of {queue} were claimed at entry {call.index}, while {others} were held"
+            yield (
+                f"limit exceeded: {claimed_ids} of {queue} were claimed at entry {call.index},"
+                f" while {others} were held"
+            )
 
 
 def _released_ids(call: Call) -> list[str]:
@@ -105,7 +110,7 @@ def _released_ids(call: Call) -> list[str]:
 def _is_held(
     queue: str, known: list[tuple[int, TaskRow]], touched: list[int], index: int, now_ms: int
 ) -> bool:
-    """Whether a task of the queue was certainly held just before an entry."""
+    """Return whether a task was definitely leased in ``queue`` just before the log entry ``index``."""
     before = [(row.version, at, row) for at, row in known if at < index]
     if not before:
         return False
@@ -116,7 +121,7 @@ def _is_held(
 
 
 def full_store_drains(history: History) -> Iterator[str]:
-    """A store that is full still lets work be claimed, renewed and ended."""
+    """Check that a full store refuses only inserts, so that tasks can still be claimed, renewed and deleted."""
     for call in history.calls:
         if call.met_full_store and not _may_grow(call):
             yield f"not drained: {call.client} was refused ({call.kind}) since the store is full"

@@ -1,9 +1,11 @@
-"""Check the runs of schedules against the calls that have set, paused, resumed, triggered and deleted them. Pure.
+"""Check the runs of schedules against the calls that have set, paused, resumed, triggered and deleted them.
 
-Calls are ordered by the clients' clock, and runs by log time. *Stamps* relate the two: a stamp is a write whose log time
-the client has learnt, so a call takes effect between the last stamp before it and the first one after it. No node's wall
-clock matters. A call with an unknown outcome can take effect at any later time, or never. So each check asks what is
-*certain* at a time, and reports only a run or a reply that contradicts that.
+Calls are timed by the clients' clock, and runs by log time (the timestamps in log entries). *Stamps* relate the two
+clocks: a stamp is a write whose response contains its log time. A call takes effect between the last stamp before the
+call and the first stamp after it, regardless of the nodes' wall clocks.
+
+A call with an unknown outcome can take effect at any later time, or never. So the checks report only runs and responses
+that contradict what is definitely true.
 """
 
 import math
@@ -21,7 +23,7 @@ _CLOCK_ERROR_MS: Final = 600
 
 
 class Shape(NamedTuple):
-    """What all definitions of a schedule have in common. Only their intervals and arguments differ."""
+    """The fixed settings of a schedule. Replacing the schedule changes only its interval and arguments."""
 
     key: str
     jitter_ms: int = 0
@@ -29,7 +31,7 @@ class Shape(NamedTuple):
 
 
 class Stamp(NamedTuple):
-    """A write that has shown the log time."""
+    """A write that relates the client's clock to log time: its start and end, and the timestamp of its log entry."""
 
     began_ns: int
     ended_ns: int
@@ -38,9 +40,10 @@ class Stamp(NamedTuple):
 
 @dataclass(slots=True)
 class ScheduleCall:
-    """One request, with all its attempts. ``REFUSED`` includes the answer that there is no such schedule.
+    """One request, including its retries. A "schedule not found" response to a change counts as ``REFUSED``.
 
-    ``definition`` is the unique number in the arguments of a set, or in the reply of a get: None if it found no schedule.
+    ``definition`` identifies a version of the schedule. Each set call puts a new number into the schedule's arguments,
+    and a get call reads it back. It is None if the get found no schedule.
     """
 
     key: str
@@ -54,7 +57,7 @@ class ScheduleCall:
 
 
 class Run(NamedTuple):
-    """A job that a schedule has enqueued. Times are log times; ``ended_ms`` is infinite while it is open."""
+    """A job that a schedule has enqueued. Times are log times; ``ended_ms`` is infinite until the job finishes."""
 
     id: str
     key: str
@@ -66,7 +69,7 @@ class Run(NamedTuple):
 
 @dataclass(slots=True)
 class ScheduleHistory:
-    """All calls and runs. From the log time ``healed_ms`` on, there was no fault and no new change."""
+    """All calls and runs. ``healed_ms`` is the log time after which no fault or schedule change was started."""
 
     shapes: Sequence[Shape]
     stamps: list[Stamp] = field(default_factory=list)
@@ -95,13 +98,13 @@ def _has_verb(*verbs: str) -> _Predicate:
 
 
 def violations(history: ScheduleHistory) -> Iterator[str]:
-    """Yield one sentence for each violation."""
+    """Yield a message for each violation."""
     for shape in history.shapes:
         yield from _Schedule(history, shape).violations()
 
 
 def evidence(history: ScheduleHistory) -> Counter[str]:
-    """Count what could have violated the guarantees."""
+    """Count the runs and changes that were checked, so that the report can tell which guarantees were tested."""
     changes = [call for call in history.calls if call.status == DONE and call.verb != "get"]
     survivors = {run.key for run in history.runs if run.created_ms > history.healed_ms}
     counts = {"scheduled runs": len(history.runs), "changes of schedules": len(changes)}
@@ -109,7 +112,7 @@ def evidence(history: ScheduleHistory) -> Counter[str]:
 
 
 class _Schedule:
-    """The calls and the runs of one key."""
+    """The checker for the calls and runs of one schedule."""
 
     def __init__(self, history: ScheduleHistory, shape: Shape) -> None:
         self._shape = shape
@@ -128,12 +131,16 @@ class _Schedule:
         yield from self._check_replies()
         yield from self._check_missed_times()
 
-    # --- what is certain ------------------------------------------------------------------------
+    # --- what is definitely true during a period --------------------------------------------------
 
     def _holds(
         self, establishes: _Predicate, undoes: _Predicate, from_ms: float, until_ms: float
     ) -> bool:
-        """Return whether a call has made something true before a period, and none can have undone it by its end."""
+        """Return whether a condition definitely held from ``from_ms`` to ``until_ms``.
+
+        That requires a call that ``establishes`` the condition before the period. Every call that ``undoes`` it must
+        have ended before that call, or take effect after the period.
+        """
         undoing = [
             effect for effect in self._effects if undoes(effect.call) and effect.from_ms <= until_ms
         ]
@@ -154,7 +161,7 @@ class _Schedule:
         return self._holds(_has_verb("set"), _has_verb("delete"), from_ms, until_ms)
 
     def _lacks(self, definition: int | None, from_ms: float, until_ms: float) -> bool:
-        """Return whether a definition was not in force at any time of a period."""
+        """Return whether this version of the schedule was definitely not in effect at any time in the period."""
 
         def sets_definition(call: ScheduleCall) -> bool:
             return call.verb == "set" and call.definition == definition
@@ -165,7 +172,7 @@ class _Schedule:
         return self._holds(ends_definition, sets_definition, from_ms, until_ms)
 
     def _triggers_of(self, run: Run) -> list[_Effect]:
-        """Return the trigger that has enqueued a run, or else those with an unknown outcome that may have."""
+        """Return the trigger call that enqueued a run or, failing that, the unacknowledged triggers that could have."""
         unknown = [
             effect
             for effect in self._triggers
@@ -176,7 +183,7 @@ class _Schedule:
     # --- the checks -----------------------------------------------------------------------------
 
     def _check_times(self) -> Iterator[str]:
-        """Each run has a planned time of its own, or a trigger of its own."""
+        """Check that each run matches a distinct scheduled time or trigger, and that no triggered run is lost."""
         triggered = {effect.call.run_id for effect in self._triggers if effect.call.status == DONE}
         for id_ in sorted(triggered - {run.id for run in self._runs}):
             yield f"run lost: {self._shape.key} was triggered, and has no run {id_}"
@@ -197,14 +204,18 @@ class _Schedule:
                 yield f"run without a time: {run} is early, or neither planned nor triggered"
 
     def _check_definition(self, run: Run) -> Iterator[str]:
-        """A run has the arguments that were in force when it was enqueued, or for a trigger, during that call."""
+        """Check that a run used the current arguments, and that its schedule was not deleted or paused.
+
+        A triggered run may use any arguments that were current during the trigger call.
+        """
         triggers = self._triggers_of(run)
         from_ms = min([run.created_ms, *(effect.from_ms for effect in triggers)])
         if self._holds(_has_verb("delete"), _has_verb("set"), from_ms, run.created_ms):
             yield f"deleted schedule ran: {run}"
         elif self._lacks(run.definition, from_ms, run.created_ms):
             yield f"outdated arguments: {run}"
-        # Nor is a time that has passed during a pause made up afterwards.
+        # Unless it was triggered, a run must be neither enqueued during a pause nor scheduled for a time within a
+        # pause.
         if not triggers and any(
             self._is_paused(at, at) for at in (run.scheduled_ms, run.created_ms)
         ):
@@ -217,7 +228,7 @@ class _Schedule:
                     yield f"runs overlap: {run} and {other}"
 
     def _check_replies(self) -> Iterator[str]:
-        """A get shows every acknowledged change. If the last one shows a live schedule, that has run after the faults."""
+        """Check that each get reflects all acknowledged changes, and that an active schedule runs after healing."""
         gets = [
             effect
             for effect in self._effects
@@ -236,9 +247,10 @@ class _Schedule:
             yield f"schedule stopped: {self._shape.key} has not run since the faults ended"
 
     def _check_missed_times(self) -> Iterator[str]:
-        """A live schedule without an open run is due within its interval. A fault delays that run, but keeps its time.
+        """Check that an active schedule's next run is due within one interval of its last run's end or last change.
 
-        This finds a schedule that has stopped even if a later replacement has revived it.
+        A fault can delay a run, but does not change its scheduled time. So this check detects a stalled schedule even
+        if a later change has restarted it.
         """
         changes = [effect for effect in self._effects if effect.call.verb not in {"get", "trigger"}]
         for from_ms in {run.ended_ms for run in self._runs} | {

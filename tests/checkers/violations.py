@@ -1,7 +1,7 @@
-"""What must be true of a round, by the simulation's checkers, and by a few that only real dialects need.
+"""Run all checkers of tasks and queues on a history.
 
-TaskQ's clients learn a number and a body, and no version: their calls take part in the total-queue check, those of the other
-dialects in all.
+TaskQ's responses contain only an integer id and a body. Its calls are therefore converted to claims and modifies for
+the total-queue checks, and are excluded from the checks that need task versions.
 """
 
 from collections.abc import Iterator
@@ -29,9 +29,10 @@ _TASKQ: Final = frozenset({"enq", "deq", "ack"})
 def violations(
     history: History, *, is_listed: bool = True, undecided: list[str] | None = None
 ) -> Iterator[str]:
-    """One sentence for each violation. Where nobody listed what was left, nothing can be lost.
+    """Yield a message for each violation.
 
-    ``undecided`` takes the names of small histories in which the search for an order was given up.
+    If ``is_listed`` is false, the history has no final read, so the checks that need it are skipped. The names of the
+    histories whose linearizability search gave up are appended to ``undecided``.
     """
     versioned = History(
         calls=[call for call in history.calls if call.kind not in _TASKQ],
@@ -50,7 +51,7 @@ def violations(
 
 
 def not_linearizable(history: History, undecided: list[str]) -> Iterator[str]:
-    """Registers and small queues whose calls have no order."""
+    """Yield a violation for each register or small queue whose history is not linearizable."""
     for what, records, start, model in (
         ("register", history.registers, None, linearizability.register),
         ("small queue", history.small_queues, frozenset(), linearizability.small_queue),
@@ -64,7 +65,7 @@ def not_linearizable(history: History, undecided: list[str]) -> Iterator[str]:
 
 
 def resurrections(history: History) -> Iterator[str]:
-    """A task that is claimed by a call that began after its deletion was acknowledged."""
+    """Check that no claim returns a task whose deletion was acknowledged before the claim began."""
     deleted_ns: dict[str, int] = {}
     for call in history.calls:
         if call.status == DONE and isinstance(call.outcome, Modified):
@@ -77,7 +78,7 @@ def resurrections(history: History) -> Iterator[str]:
 
 
 def duplicate_integer_ids(history: History) -> Iterator[str]:
-    """TaskQ's numbers: each stands for one task of its queue, for ever."""
+    """Check that a queue never uses the same TaskQ integer id for two tasks."""
     known: dict[tuple[str, int], str] = {}
     for call in history.calls:
         if call.kind in _TASKQ and isinstance(call.outcome, Numbered) and call.kind != "ack":
@@ -88,7 +89,7 @@ def duplicate_integer_ids(history: History) -> Iterator[str]:
 
 
 def corrupt_values(history: History) -> Iterator[str]:
-    """Values that are not, byte for byte, what was once inserted."""
+    """Check that every value in a response or in the final read has a valid checksum."""
     for call in history.calls:
         for value in _values(call):
             if not is_intact(value):
@@ -99,7 +100,7 @@ def corrupt_values(history: History) -> Iterator[str]:
 
 
 def _values(call: Call) -> Iterator[bytes]:
-    """Those that an answer has: answers to insertions have none, or as they were sent."""
+    """Yield the task values that a claim, dequeue or read has returned."""
     if isinstance(call.outcome, Claimed):
         yield from (row.data for row in call.outcome.tasks)
     elif call.kind == "deq" and isinstance(call.outcome, Numbered):
@@ -109,7 +110,7 @@ def _values(call: Call) -> Iterator[bytes]:
 
 
 def _translated(history: History) -> Iterator[Call]:
-    """TaskQ's calls in the words of the others."""
+    """Yield all calls, with TaskQ's calls converted to equivalent claims and modifies."""
     ids = {tasks.tag_of(row): row.id for row in history.final_tasks.values()}
     for call in history.calls:
         if isinstance(call.outcome, Claimed):

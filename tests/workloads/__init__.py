@@ -1,1 +1,1 @@
-"""Clients of every dialect, which nothing retries for behind their back, and that write down all they learn."""
+"""Workload clients for every protocol. They control their own retries, and record their calls in a history."""

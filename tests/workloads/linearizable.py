@@ -1,7 +1,8 @@
-"""Clients whose histories are small enough to be checked for linearizability whole: registers and small queues.
+"""Register and queue workloads whose histories are short enough for a full linearizability check.
 
-A register is one task that nobody claims; its value is read, and changed by those who know its version. A small queue is
-a few tasks that are inserted and claimed permanently. After some calls the group takes the next one.
+A register is a task that is never claimed. Clients read its value, and update it by compare-and-set on its version. A
+small queue has a few tasks, whose leases outlast the test. After ``MAX_CALLS`` calls, the clients move on to a new
+register or queue.
 """
 
 from random import Random
@@ -14,14 +15,14 @@ from tests.workloads.client import ClientContext, DocumentClient
 from tests.workloads.drivers import Driver, Response
 
 LONG_MS: Final = 3_600_000
-MAX_CALLS: Final = 24  # of one history
+MAX_CALLS: Final = 24  # the maximum length of the history of one register or queue
 
 Step = tuple[Any, bool] | None
-"""What was asked and answered, and whether that is known; None: nothing was done."""
+"""(The operation with its result, whether the outcome is known), or None if the call had no effect and no result."""
 
 
 class SharedTarget:
-    """What a group of clients works on at the moment."""
+    """Names the register or queue that a group of clients is currently using."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
@@ -29,7 +30,7 @@ class SharedTarget:
         self.calls = MAX_CALLS
 
     def take(self) -> str:
-        """The name for one more call."""
+        """Return the name to use for the next call. The name changes after every ``MAX_CALLS`` calls."""
         self.calls += 1
         if self.calls > MAX_CALLS:
             self.calls = 1
@@ -38,7 +39,7 @@ class SharedTarget:
 
 
 class LinearizableClient(DocumentClient):
-    """One of such a group. Every call goes to another node, and none is repeated."""
+    """A client that shares a register or queue with others. It sends each call to a random node, without retries."""
 
     think_s = 0.3
 
@@ -49,14 +50,14 @@ class LinearizableClient(DocumentClient):
         self.shared = shared
 
     async def call_once(self, verb: str, document: dict[str, Any]) -> Response:
-        """One attempt, at any node."""
+        """Send a request to a random node, without retries."""
         response = await self.driver.call(self.choose_node(other=True), verb, document)
         self.context.count(self.driver.dialect, verb, response.code or response.status)
         return response
 
 
 class RegisterClient(LinearizableClient):
-    """Reads a register, and writes what it thinks is the next version."""
+    """Creates and reads a register, and updates it by compare-and-set on the last version that it has seen."""
 
     _name = ""
     _version = 0
@@ -116,7 +117,7 @@ class RegisterClient(LinearizableClient):
 
 
 class SmallQueueClient(LinearizableClient):
-    """Inserts into a small queue, and claims from it permanently."""
+    """Inserts tasks into a small queue, and claims them with leases that outlast the test."""
 
     async def step(self) -> None:
         name = self.context.prefix + "small/" + self.shared.take()
@@ -138,5 +139,5 @@ class SmallQueueClient(LinearizableClient):
 
 
 def _id(name: str) -> str:
-    """A name as an id: at most 64 characters, and no slash at its beginning."""
+    """Convert a name to a task id, which has no slashes."""
     return name.strip("/").replace("/", "-")

@@ -1,9 +1,9 @@
-"""The kinds of clients: what each does, again and again.
+"""The clients of the task queue workload: producers, workers, long pollers and readers.
 
-Producers insert; workers claim, renew, and complete, hand on, give back or forget what they hold; pollers wait; readers read at
-other nodes. Values carry a tag each, so that a task can be recognised wherever it turns up, in whatever dialect.
-Queues ``a`` and ``b`` belong to v1 and EntroQ, ``t`` to v1 and TaskQ, and ``few``, of which only some tasks may be held at
-once, to v1.
+Each inserted value has a unique tag, by which the checkers recognize its task in any protocol.
+
+Clients of the v1 API use all four queues. EntroQ clients use ``a`` and ``b``, and TaskQ clients use ``t``. The queue
+``few`` has a concurrency limit.
 """
 
 import asyncio
@@ -24,31 +24,34 @@ NUMBERED: Final = "t"
 LIMITED: Final = "few"
 QUEUES: Final = (SHARED, OTHER, NUMBERED, LIMITED)
 _SIZES: Final = (0, 0, 20, 200, 3_000)
-HUGE_SHARE: Final = 0.005  # of values that are larger than a segment of the log of simulated nodes
+# The share of values that have ``HUGE_BYTES``, which exceeds a log segment of a simulated node.
+HUGE_SHARE: Final = 0.005
 HUGE_BYTES: Final = 40_000
-LARGE_SHARE: Final = 0.03  # of the steps of a ``LargeProducer``: one in eight seconds
-_LARGE_WAIT_S: Final = 8.0  # beyond the usual patience, because each part takes a log entry
+# The probability that a step of a ``LargeProducer`` inserts a value: about once in eight seconds.
+LARGE_SHARE: Final = 0.03
+# Extra timeout for a large value, which is replicated in several log entries.
+_LARGE_WAIT_S: Final = 8.0
 _LARGE_SIZES: Final = (LARGE_BYTES, LARGE_BYTES, 3 * LARGE_BYTES)
-_LEASES_MS: Final = (1_000, 1_000, 4_000)  # EntroQ's are at least a second
+_LEASES_MS: Final = (1_000, 1_000, 4_000)  # EntroQ's minimum lease is one second
 
 
 class TaggingClient(DocumentClient):
-    """A client that inserts."""
+    """A client that can build inserts with uniquely tagged values."""
 
     _tags = 0
 
     def new_tag(self) -> str:
-        """A tag that was never used."""
+        """Return a new, unique tag."""
         self._tags += 1
         return f"{self.name}.{self._tags}"
 
     def queue(self) -> str:
-        """Any queue of its dialect."""
+        """Return a random queue among those that this client's protocol uses."""
         names = (SHARED, OTHER) if self.driver.dialect == "entroq" else QUEUES
         return self.context.prefix + self.rng.choice(names)
 
     def insert(self, tag: str) -> dict[str, Any]:
-        """A task with this tag, of any size, sometimes for later."""
+        """Return an insert with this tag, a value of random size, and sometimes a delay."""
         is_huge = self.rng.random() < HUGE_SHARE
         padding = "." * (HUGE_BYTES if is_huge else self.rng.choice(_SIZES))
         part: dict[str, Any] = {"queue": self.queue(), "value": value_of(tag, padding)}
@@ -60,7 +63,7 @@ class TaggingClient(DocumentClient):
 
 
 class Producer(TaggingClient):
-    """Inserts some tasks at a time, mostly with a key, through changing nodes. The last one may wait for the others."""
+    """Inserts one to three tasks per request, usually with an idempotency key. The last may depend on the others."""
 
     async def step(self) -> None:
         tags = tuple(self.new_tag() for _ in range(self.rng.choice((1, 1, 2, 3))))
@@ -74,7 +77,7 @@ class Producer(TaggingClient):
 
 
 class LargeProducer(TaggingClient):
-    """Now and then inserts a value that goes through the log in parts. The usual workers claim it and hand it on."""
+    """Occasionally inserts a value so large that it is split over several log entries. Regular workers claim it."""
 
     think_s = 0.5
 
@@ -89,7 +92,7 @@ class LargeProducer(TaggingClient):
 
 
 class Worker(TaggingClient):
-    """Claims, holds for a while, and ends it in one of the ways there are."""
+    """Claims tasks, holds each briefly, and then deletes, replaces, releases or abandons it."""
 
     think_s = 0.08
     wait_ms = 0
@@ -111,14 +114,15 @@ class Worker(TaggingClient):
                 await self.work_on(row, lease_ms)
 
     async def work_on(self, row: TaskRow, lease_ms: int) -> None:
-        """Complete, hand on, give back, or forget; perhaps renewed before."""
+        """Sometimes renew a task's lease. Then delete the task, replace it, release it or abandon it."""
         rng = self.rng
         await asyncio.sleep(rng.choice((0.0, 0.0, 0.1, 0.4)) * rng.random())
         version: int | None = row.version
         if self.has_keys and rng.random() < 0.25:
             version = await self._renew(row, lease_ms)
         draw = rng.random()
-        if version is None or draw < 0.08:  # it crashed, as it were: the lease runs out
+        # Abandon the task as a crashed worker does, so that its lease expires.
+        if version is None or draw < 0.08:
             return
         target = {"id": row.id, "version": version}
         document: dict[str, Any] = {"claimant": self.name}
@@ -134,7 +138,8 @@ class Worker(TaggingClient):
                 "attempt": row.attempt + 1,
                 "err": "again",
             }
-            if not row.queue.endswith(f"/{NUMBERED}"):  # EntroQ's clients cannot read bytes
+            # Tasks in TaskQ's queue stay there, because EntroQ clients cannot read their binary values.
+            if not row.queue.endswith(f"/{NUMBERED}"):
                 change["queue"] = self.queue()
             document["changes"] = [target | change]
         if not self.has_keys:
@@ -142,7 +147,7 @@ class Worker(TaggingClient):
         await self.call("modify", document, tags=tags, key_probability=0.7)
 
     async def _renew(self, row: TaskRow, lease_ms: int) -> int | None:
-        """Hold it for longer, and give its version; None where it is held no more, or nobody knows."""
+        """Renew a lease, and return the task's new version, or None if the renewal was not confirmed."""
         target = {"id": row.id, "version": row.version}
         document = {"claimant": self.name, "tasks": [target], "lease_ms": lease_ms}
         call = await self.call("renew", document, key_probability=0.5)
@@ -152,13 +157,13 @@ class Worker(TaggingClient):
 
 
 class Poller(Worker):
-    """Waits for tasks."""
+    """A worker that claims with long polling."""
 
     wait_ms = 1_500
 
 
 class Reader(TaggingClient):
-    """Lists a queue, at any node."""
+    """Lists the tasks of a random queue on a random node."""
 
     think_s = 0.4
 
@@ -168,7 +173,7 @@ class Reader(TaggingClient):
 
 
 class TaskQClient(Client):
-    """A client of TaskQ's verbs: what has no key is asked once."""
+    """A client of the TaskQ protocol. It never retries, because the protocol has no idempotency keys."""
 
     def __init__(self, context: ClientContext, name: str, rng: Random, driver: TaskQ) -> None:
         super().__init__(context, name, rng)
@@ -176,16 +181,16 @@ class TaskQClient(Client):
 
     @property
     def queue(self) -> str:
-        """The one queue of such clients."""
+        """The queue that all TaskQ clients use."""
         return self.context.prefix + NUMBERED
 
     async def close(self) -> None:
-        """Close its connection."""
+        """Close the driver's connection."""
         await self.driver.close()
 
 
 class TaskQProducer(TaskQClient):
-    """Enqueues."""
+    """Enqueues one tagged task per step."""
 
     _tags = 0
 
@@ -202,7 +207,7 @@ class TaskQProducer(TaskQClient):
 
 
 class TaskQWorker(TaskQClient):
-    """Dequeues and acks; some it leaves until their lease ends."""
+    """Dequeues and acknowledges tasks. It abandons a few, so that their leases expire."""
 
     async def step(self) -> None:
         call = self.begin("deq", operation=self.queue)

@@ -1,20 +1,20 @@
-"""Values that say themselves whether they are whole: a tag, and a checksum of it with what follows."""
+"""Task values that contain a unique tag and a checksum, so that checkers can identify them and detect corruption."""
 
 from zlib import crc32
 
 
 def value_of(tag: str, padding: str = "") -> str:
-    """TAG|CRC|PADDING. Tags have no ``|``."""
+    """Return the value ``TAG|CRC|PADDING``. The tag must not contain ``|``."""
     return f"{tag}|{_crc(tag, padding)}|{padding}"
 
 
 def tag_of(value: bytes) -> str:
-    """The tag in a value; what was inserted as JSON may come as its text, in quotes."""
+    """Return a value's tag. Surrounding quotes are ignored, because the value may be encoded as a JSON string."""
     return value.strip(b'"').partition(b"|")[0].decode(errors="replace")
 
 
 def is_intact(value: bytes) -> bool:
-    """Whether it is what was once inserted, byte for byte."""
+    """Return whether a value's checksum matches its tag and padding."""
     tag, _, rest = value.strip(b'"').decode(errors="replace").partition("|")
     crc, _, padding = rest.partition("|")
     return crc == _crc(tag, padding)

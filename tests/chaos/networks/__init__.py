@@ -1,1 +1,1 @@
-"""Networks that can be broken: one of namespaces of the kernel, and one of proxies, behind the same few methods."""
+"""Two implementations of a network with fault injection: Linux network namespaces, and TCP proxies."""

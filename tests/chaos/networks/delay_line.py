@@ -15,7 +15,7 @@ _DESTINATION: Final = slice(16, 20)  # in an IPv4 header
 
 
 class DelayLine:
-    """A TUN interface. What is routed into it is sent on after ``delay_s``, from the namespace that has created it."""
+    """A TUN interface that forwards each packet after ``delay_s``, from the namespace in which it was created."""
 
     def __init__(self, name: str, delay_s: float) -> None:
         self._delay_s = delay_s
