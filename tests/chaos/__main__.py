@@ -71,7 +71,7 @@ class Run:
         has_disks = disks.can_mount(self._folder)
         names = options.fault_names()
         if not has_disks and (skipped := NEEDS_DISKS.intersection(names)):
-            say(f"leaving out {', '.join(sorted(skipped))}: mounting a tmpfs needs root")
+            say(f"skipping {', '.join(sorted(skipped))}: mounting a tmpfs needs root")
             names = [name for name in names if name not in skipped]
             if not names:
                 self._report(f"{HARNESS_ERROR}none of the selected faults is available")
@@ -103,7 +103,7 @@ class Run:
                 cluster.close(keep=options.keep or not is_complete or self._has_findings())
             await network.close()
         if names and not self._has_findings() and not any(result.faults for result in self.results):
-            self._report(f"{HARNESS_ERROR}no fault was injected; give more --minutes")
+            self._report(f"{HARNESS_ERROR}no fault was injected; increase --minutes")
 
     def _has_findings(self) -> bool:
         return any(result.findings for result in self.results)

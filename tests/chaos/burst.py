@@ -74,7 +74,7 @@ async def check_burst(url: str, *, is_single_fault: bool = True) -> str:
         output, errors = await asyncio.wait_for(process.communicate(), _CHAOS_WAIT_S)
     except TimeoutError:
         output = b""
-        errors = b"no end in time"
+        errors = b"timed out"
     finally:
         with suppress(ProcessLookupError):
             process.kill()

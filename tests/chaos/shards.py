@@ -159,7 +159,7 @@ class Shards:
         return [member for member in self.members.values() if member.shard == shard]
 
     def _write_file(self) -> None:
-        text = 'secret = "of shards that are tried"\n'
+        text = 'secret = "the secret of the test shards"\n'
         for shard in SHARDS:
             text += f"[{shard}]\nnodes = {[member.address(PEER) for member in self.members_of(shard)]}\n"
         self._file.touch(0o600)
@@ -206,7 +206,7 @@ class Checker:
 
     def record(self, observation: str, *, is_ok: bool) -> None:
         self.has_passed &= is_ok
-        print(f"{'good' if is_ok else 'BAD '}  {observation}", flush=True)  # noqa: T201 - it is a program
+        print(f"{'ok  ' if is_ok else 'FAIL'}  {observation}", flush=True)  # noqa: T201 - the report goes to stdout
 
 
 async def run_scenario(network: Namespaces, folder: Path) -> bool:
@@ -239,7 +239,7 @@ async def kill_leader(shards: Shards, checker: Checker, loads: Sequence[Load]) -
     shop, mail, *_ = loads
     async with measuring(loads):
         pass
-    checker.record(f"all is well: /shop {shop}, /mail {mail}", is_ok=True)
+    checker.record(f"without faults: /shop {shop}, /mail {mail}", is_ok=True)
 
     leader = await shards.leader("mail")
     async with measuring(loads):
@@ -250,7 +250,7 @@ async def kill_leader(shards: Shards, checker: Checker, loads: Sequence[Load]) -
     async with measuring(loads):
         await shards.replace(leader)
     is_ok = mail.longest_s < MAX_FAILOVER_S and shop.longest_s < MAX_HEALTHY_S
-    checker.record(f"another node takes its place: /shop {shop}, /mail {mail}", is_ok=is_ok)
+    checker.record(f"the dead node is replaced: /shop {shop}, /mail {mail}", is_ok=is_ok)
 
 
 async def kill_majority(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:
@@ -274,7 +274,7 @@ async def kill_majority(shards: Shards, checker: Checker, loads: Sequence[Load])
     has_failed_promptly = (
         mail.error in {"unavailable", "outcome_unknown"} and mail.longest_s < MAX_REFUSAL_S
     )
-    checker.record(f"the call that was on its way: /mail {mail}", is_ok=has_failed_promptly)
+    checker.record(f"the call that was in flight: /mail {mail}", is_ok=has_failed_promptly)
     await shards.start(*dead)
 
 
@@ -290,7 +290,7 @@ async def measuring(loads: Sequence[Load]) -> AsyncIterator[None]:
 async def main() -> int:
     """Create the network, run the scenario from the clients' namespace, and return the exit code."""
     if why := await why_unavailable():
-        print(f"network namespaces cannot be made: {why}", file=sys.stderr)  # noqa: T201
+        print(f"network namespaces are unavailable: {why}", file=sys.stderr)  # noqa: T201
         return 2
     network = Namespaces(sorted({host for hosts in SHARDS.values() for host in hosts}))
     try:

@@ -138,7 +138,7 @@ def test_terminated_chaos_run_leaves_no_node_network_or_disk(tmp_path: Path) -> 
     ) as run:
         assert run.stdout is not None
         while "round 1" not in (line := run.stdout.readline()):
-            assert line, "it ended by itself"
+            assert line, "the run exited before its first round"
         assert len(processes_in(out)) == 3
         run.send_signal(signal.SIGTERM)
         output = run.stdout.read()

@@ -31,7 +31,7 @@ def dependency_order(history: History) -> Iterator[str]:
         for row in written_rows(call):
             for id_ in dependencies.get(row.id, ()):
                 if id_ in history.final_tasks or deleted_at.get(id_, 0) > call.index:
-                    yield f"claimed too early: {row.id} was claimed at entry {call.index}, before the end of {id_}"
+                    yield f"claimed too early: {row.id} was claimed at entry {call.index}, before {id_} was deleted"
     for row in history.final_tasks.values():
         if row.after and not any(id_ in history.final_tasks for id_ in row.after.split()):
             yield f"blocked forever: {row.id} waits for {row.after}, which is gone"
@@ -124,7 +124,7 @@ def full_store_drains(history: History) -> Iterator[str]:
     """Check that a full store refuses only inserts, so that tasks can still be claimed, renewed and deleted."""
     for call in history.calls:
         if call.met_full_store and not _may_grow(call):
-            yield f"not drained: {call.client} was refused ({call.kind}) since the store is full"
+            yield f"not drained: {call.client} was refused ({call.kind}) because the store is full"
 
 
 def _may_grow(call: Call) -> bool:

@@ -85,7 +85,7 @@ def duplicate_integer_ids(history: History) -> Iterator[str]:
             tag = call.tags[0] if call.tags else tag_of(call.outcome.body)
             key = (call.outcome.queue, call.outcome.number)
             if known.setdefault(key, tag) != tag:
-                yield f"duplicate integer id: {key} is {known[key]} and {tag}"
+                yield f"duplicate integer id: {key} identifies both {known[key]} and {tag}"
 
 
 def corrupt_values(history: History) -> Iterator[str]:
@@ -93,7 +93,7 @@ def corrupt_values(history: History) -> Iterator[str]:
     for call in history.calls:
         for value in _values(call):
             if not is_intact(value):
-                yield f"corrupt value: {call.client} was given {value[:60]!r}"
+                yield f"corrupt value: {call.client} received {value[:60]!r}"
     for row in history.final_tasks.values():
         if not (tasks.is_untracked(row) or is_intact(row.data)):
             yield f"corrupt value: {row.id} has {row.data[:60]!r}"
