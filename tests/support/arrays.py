@@ -6,7 +6,10 @@ from typing import Any
 
 
 class Array:
-    """Like ``numpy.ndarray``, it is no ``Sequence``, and ``==`` yields no bool. With a scalar, it is like ``numpy.bool_``."""
+    """A stand-in for ``numpy.ndarray``: it is not a ``Sequence``, and ``==`` does not return a bool.
+
+    If ``items`` is a scalar, it stands in for a NumPy scalar such as ``numpy.bool_``.
+    """
 
     __slots__ = ("_items", "dtype")
     __hash__: Any = None
@@ -31,14 +34,14 @@ class Array:
 
 
 class Series(Array):
-    """``tolist`` drops its labels."""
+    """A stand-in for ``pandas.Series``: an array with labels, which ``tolist`` drops."""
 
     def keys(self) -> range:
         return range(len(self))
 
 
 class DataFrame:
-    """Its length counts the rows, but it yields the names of the columns."""
+    """A stand-in for ``pandas.DataFrame``: ``len`` counts the rows, but iteration yields the column names."""
 
     def __init__(self, **columns: list[Any]) -> None:
         self._columns = columns

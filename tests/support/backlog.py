@@ -1,7 +1,8 @@
 """``scripts/e2e backlog``: a backlog that is many times larger than the nodes' memory survives the loss of two nodes.
 
 The leader is killed while the backlog is inserted. Then a follower is wiped and replaced by a new node behind a slow
-link, while the leader takes writes and snapshots. The new node then delivers every value, and all space must return.
+link, while the leader takes writes and snapshots. The new node must then deliver every value, and all nodes must free
+their disk space.
 """
 
 import argparse
@@ -28,11 +29,13 @@ MIB: Final = 1 << 20
 BACKLOG_BYTES: Final = 4_000_000_000
 VALUE_BYTES: Final = 16 << 10
 BATCH: Final = 50
-# The limit on each node's peak memory is 512 MiB at the full scale. This part of it does not shrink with the scale.
+# The limit on each node's peak memory grows with --scale, from FIXED_MEMORY_BYTES at 0 to MAX_MEMORY_BYTES at 1.
 MAX_MEMORY_BYTES: Final = 512 * MIB
 FIXED_MEMORY_BYTES: Final = 160 * MIB
-MAX_DRAINED_DISK_BYTES: Final = 256 * MIB  # a few log segments, and what is not worth a snapshot
-WRITE_SHARE: Final = 0.3  # of the slow link's bandwidth, taken by the writes during the transfer
+# Allows for a few log segments, and for deleted data that is too small to trigger a snapshot.
+MAX_DRAINED_DISK_BYTES: Final = 256 * MIB
+# The share of the slow link's bandwidth that new writes use during the snapshot transfer.
+WRITE_SHARE: Final = 0.3
 QUEUE: Final = "/backlog"
 POOL: Final = Random(1).randbytes(8 * MIB)
 
@@ -116,7 +119,7 @@ class Scenario:
         return bool(leader) and leader["index"] - own["index"] < 10
 
     def _wait(self, condition: Callable[[], bool], work: Callable[[], None] | None = None) -> None:
-        """Wait for much longer than the slow link needs for the whole backlog."""
+        """Poll a condition, calling ``work`` between polls. The timeout is ample for copying the whole backlog."""
         deadline_s = (
             time.monotonic() + 300 + 10 * self._tasks * VALUE_BYTES / self._link_bytes_per_s
         )

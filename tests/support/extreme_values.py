@@ -31,7 +31,10 @@ def _bare(type_: inspect.Type) -> list[Any]:
 
 
 def plain(type_: inspect.Type, known: Mapping[str, Any]) -> Any:
-    """Return an ordinary value. ``known`` has the values of fields, by "Class.field", or by name if they are required."""
+    """Return an ordinary value of a type.
+
+    ``known`` supplies the values of struct fields. Its keys are "Class.field", or just "field" for required fields.
+    """
     match _bare(type_)[0]:
         case inspect.StructType(cls=cls, fields=fields):
             values = {

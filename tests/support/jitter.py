@@ -21,7 +21,7 @@ def _stall_event_loops() -> Iterator[None]:
     run, rng, callbacks = asyncio.Handle._run, random.Random(), count(100)
 
     def stall_and_run(handle: asyncio.Handle) -> None:
-        if rng.random() < 5 / next(callbacks):  # ever less often, so that long tests still end
+        if rng.random() < 5 / next(callbacks):  # stalls become rarer, so that long tests still end
             sleep(rng.choice(STALLS_S))
         run(handle)
 

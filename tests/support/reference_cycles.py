@@ -1,4 +1,4 @@
-"""Find objects that only the cyclic garbage collector can free. A node with a large state would keep them for ever."""
+"""Find objects in reference cycles. A node with a large state may never collect them, so they are leaks."""
 
 import gc
 from collections.abc import Iterator
@@ -8,7 +8,8 @@ from contextlib import contextmanager
 @contextmanager
 def no_cyclic_garbage(package: str) -> Iterator[None]:
     """Fail if the block creates and drops an instance of a package's class that reference counting does not free."""
-    _earlier = gc.get_objects()  # or what other tests have left could become garbage meanwhile
+    # Keep all existing objects alive, so that the leftovers of other tests are not reported.
+    _earlier = gc.get_objects()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         yield

@@ -16,12 +16,12 @@ def refuse_in_quick_tier(what: str) -> None:
 
 
 def missing(what: str, command: str) -> NoReturn:
-    """End a test that needs ``what``. The summary of the run shows ``command``."""
+    """Skip a test because ``what`` is missing, or fail it in CI. The message suggests running ``command``."""
     kind = AssertionError if os.environ.get("CI") else SkipTest
     raise kind(f"needs {what}; to enable it, run: {command}")
 
 
 def program(name: str, package: str = "") -> str:
-    """Return the path of a program, which is in this Debian package or in one of its own name."""
+    """Return a program's path, or skip the test. ``package`` is the Debian package to suggest, by default ``name``."""
     refuse_in_quick_tier(name)
     return shutil.which(name) or missing(name, f"sudo apt-get install {package or name}")

@@ -1,6 +1,7 @@
-"""How much of a large search a run of the tests does: a part that still finds each mutant, or all of it.
+"""Choose the size of randomized and exhaustive tests.
 
-``HYPOTHESIS_PROFILE=long scripts/test --all`` does all of it, with new random data for hypothesis.
+By default, they run a sample that is large enough to find each injected bug. ``HYPOTHESIS_PROFILE=long scripts/test
+--all`` runs all cases, with new random data for Hypothesis.
 """
 
 import os
@@ -12,5 +13,5 @@ IS_LONG: Final = os.environ.get("HYPOTHESIS_PROFILE") == "long"
 
 
 def bounded(some: T, everything: T) -> T:
-    """Choose between a part and all."""
+    """Return ``everything`` with ``HYPOTHESIS_PROFILE=long``, and otherwise ``some``."""
     return everything if IS_LONG else some

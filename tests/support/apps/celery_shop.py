@@ -1,6 +1,6 @@
-"""A Celery application as anybody writes it, for tests of raftq's adapter: of raftq it knows two URLs.
+"""A typical Celery application, for tests of raftq's adapter. Its broker and result backend are raftq URLs.
 
-What its tasks do is told and led through another queue, so that no test has to guess how long something takes.
+Its tasks report their runs through one queue, and wait for the test through others, so that no test depends on timing.
 """
 
 import os
@@ -12,7 +12,7 @@ from celery.exceptions import Reject
 
 import raftq
 
-RUNS = "/runs"  # a task here for each begun run of `stay`
+RUNS = "/runs"  # each run of `stay` or `note` inserts a task here when it starts
 
 url = os.environ.get("SHOP_URL", "raftq://127.0.0.1:1")
 client = raftq.Client(url)  # connects when it is used, and again in each process of a pool
@@ -56,7 +56,7 @@ def refuse() -> None:
 
 @app.task(acks_late=True)
 def stay(name: str) -> str:
-    """Say that it runs, and continue when the test opens the gate of this name."""
+    """Report that this run has started, and block until the test inserts a task into ``/gates/NAME``."""
     client.put(RUNS, name)
     while not client.claim(f"/gates/{name}", wait=20):
         pass

@@ -12,7 +12,7 @@ END_S = 60.0
 
 
 class CeleryWorker:
-    """One worker. It is ended by its own id only."""
+    """One Celery worker process. Signals go only to its own pid."""
 
     def __init__(
         self, url: str, folder: Path, name: str, *flags: str, lease_ms: int = 60_000
@@ -49,15 +49,15 @@ class CeleryWorker:
         return self._log_path.read_text(errors="replace")
 
     def terminate(self) -> None:
-        """Ask the worker to finish what runs and end."""
+        """Ask the worker to finish its running tasks and exit."""
         self._running.terminate()
 
     def wait(self) -> int:
-        """Wait for its end, and return the exit code."""
+        """Wait until the worker exits, and return its exit code."""
         return self._running.wait(END_S)
 
     def kill(self) -> None:
-        """End it at once, as a power cut would."""
+        """Kill the worker with SIGKILL."""
         self._running.kill()
         self._running.wait()
 

@@ -1,6 +1,7 @@
-"""What people write with jobs on an ordinary day, as the app of a hotel. Type checkers read it in strict mode, tests run it.
+"""A hotel's app that shows everyday uses of jobs. Tests run it, and type checkers read it in strict mode.
 
-The calls that must be refused stand in ``refused``: there an unneeded ``type: ignore`` is an error of its own.
+``refused`` contains the calls that a type checker must reject. If it accepts one, it reports an unused ``type:
+ignore``.
 """
 
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -17,7 +18,7 @@ told: list[object] = []  # what the functions did, for the tests
 
 @dataclass(frozen=True)
 class Stay:
-    """A guest and the nights of a room."""
+    """A guest's booking of a room."""
 
     guest: str
     room: int
@@ -43,12 +44,12 @@ def book_on_the_web(guest: str) -> int:
 
 
 async def book_in_an_event_loop(guest: str) -> None:
-    """Do the same where nothing may block."""
+    """Enqueue a mail from async code, without blocking the event loop."""
     await write_to.aenqueue(guest)
 
 
 def write_later(guest: str) -> list[bool]:
-    """Write in an hour, in another year, and once however often this runs."""
+    """Enqueue three mails: one with a delay, one for a fixed date, and one that is deduplicated by its key."""
     write_to.options(delay="1h").enqueue(guest, "Breakfast is ready.")
     write_to.options(at=datetime(2100, 1, 1, tzinfo=UTC)).enqueue(guest)
     welcome = write_to.options(key=f"welcome-{guest}", priority=3)
@@ -56,7 +57,7 @@ def write_later(guest: str) -> list[bool]:
 
 
 def write_to_all(guests: Iterable[str]) -> None:
-    """Enqueue thousands in a few requests."""
+    """Enqueue a mail for each guest, batched into a few requests."""
     with app.batch():
         for guest in guests:
             write_to.enqueue(guest, "We have a new sauna.")
@@ -67,7 +68,7 @@ def write_to_all(guests: Iterable[str]) -> None:
 
 @app.job(attempts=3, timeout="30s", keep="1h")
 async def charge(card: str) -> str:
-    """Ask a bank that is busy at first, and does not know each card."""
+    """Charge a card. The first attempt asks for a retry, and a stolen card is rejected."""
     if card == "stolen":
         raise raftq.Reject("the bank does not know this card")
     if not raftq.current_job().attempt:
@@ -80,7 +81,7 @@ def try_failed_ones_again() -> int:
     return len([job.requeue() for job in app.jobs("failed")])
 
 
-# --- times ----------------------------------------------------------------------------------------
+# --- schedules and delays -------------------------------------------------------------------------
 
 
 @app.job(schedule="30 2 * * *", timezone="Europe/Vienna", keep="7d")
@@ -109,24 +110,24 @@ def check_out(stay: Stay) -> None:
 
 
 def pay(stay: Stay) -> bool:
-    """Need no reminder any more."""
+    """Cancel the guest's payment reminder."""
     return remind.job(stay.guest).cancel()
 
 
 @app.job(attempts=2)
 def meet(train: str) -> None:
-    """Wait for something outside, while no worker is busy with it."""
+    """Snooze until the train has arrived, which frees the worker in the meantime."""
     if train not in told:
         raise raftq.Snooze("5m")
     told.append(f"met {train}")
 
 
-# --- jobs that need others ------------------------------------------------------------------------
+# --- jobs with dependencies -----------------------------------------------------------------------
 
 
 @app.job(keep="1d")
 def clean(room: int) -> Stay:
-    """Prepare a room; its result is kept for those who need it."""
+    """Prepare a room. The result is kept for the jobs that depend on this one."""
     return Stay("", room)
 
 
@@ -148,20 +149,20 @@ def open_floors() -> int:
 
 @app.job
 def report_floors(floors: list[Job[int]]) -> None:
-    """Need jobs that needed others."""
+    """Sum the results of jobs that have dependencies themselves."""
     told.append(f"{sum(floor.result() for floor in floors)} rooms are open")
 
 
 @app.job
 def inspect(floor: int) -> None:
-    """Find out what is to do, and enqueue it with the end of this job."""
+    """Enqueue follow-up jobs, atomically with the completion of this job."""
     job = raftq.current_job()
     job.then(open_floor, [job.then(clean, floor * 10 + room) for room in range(3)], name="found")
 
 
 @app.job
 def reserve(stay: Stay) -> None:
-    """Do the first step of a journey whose steps can be undone."""
+    """Run the first step of a saga that books a journey."""
     raftq.current_job().then(book_flight, stay)
 
 
@@ -193,12 +194,12 @@ def answer(guest: str, is_allowed: Job[bool]) -> None:
 
 
 def ask_for_dog(guest: str) -> None:
-    """Ask the person."""
+    """Enqueue an external job for a person's decision, and a job that waits for it."""
     answer.enqueue(guest, allow_dog.options(key=guest).enqueue(guest))
 
 
 def press_button(guest: str, is_allowed: bool) -> None:
-    """Decide."""
+    """Finish the external job with the person's decision."""
     allow_dog.job(guest).finish(is_allowed)
 
 
@@ -217,12 +218,12 @@ def paint(rooms: int) -> int:
 
 
 def show(job: Job[Any]) -> str:
-    """Write a line for a page that shows how a job stands."""
+    """Return a line with a job's state and progress, for a status page."""
     status = job.status()
     return f"{status.state}: {status.progress or status.reason}"
 
 
-# --- around each run ------------------------------------------------------------------------------
+# --- resources and middleware ---------------------------------------------------------------------
 
 
 class Minibar:
@@ -234,7 +235,7 @@ class Minibar:
 
 @app.resource
 def minibar() -> Iterator[Minibar]:
-    """Open it once a process."""
+    """Open the resource once per process."""
     yield Minibar()
 
 
@@ -242,18 +243,18 @@ class Sauna:
     """Something that is opened with ``await``, as a pool of connections is."""
 
     async def heat(self) -> None:
-        """Need the event loop in which it was opened."""
+        """Stand in for a method that needs the event loop in which its resource was opened."""
 
 
 @app.resource
 async def sauna() -> AsyncIterator[Sauna]:
-    """Open it once in the event loop of a worker."""
+    """Open the resource once, in the worker's event loop."""
     yield Sauna()
 
 
 @app.middleware
 def count_runs(job: raftq.CurrentJob) -> Iterator[None]:
-    """Do something before and after each run."""
+    """Count the runs of each function."""
     yield
     runs[job.name] = runs.get(job.name, 0) + 1
 
@@ -281,7 +282,7 @@ def write_with_the_booking(connection: object, guest: str) -> None:
 
 
 def refused() -> None:
-    """Return type checkers what they must refuse. Is never called."""
+    """Make the calls that type checkers must reject. This function never runs."""
     write_to.enqueue()  # type: ignore[call-arg]
     write_to.enqueue("ada", subject="Hi")  # type: ignore[call-arg]
     write_to.options(delay="1m").enqueue(7)  # type: ignore[arg-type]

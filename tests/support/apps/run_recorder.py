@@ -5,7 +5,7 @@ from typing import Final
 
 import raftq
 
-PAYLOAD: Final = "x" * 16_384  # large enough to move to the table of values
+PAYLOAD: Final = "x" * 16_384  # large enough to be spilled to PostgreSQL's table of values
 RUNS_FILE: Final = "runs"
 
 

@@ -1,4 +1,4 @@
-"""Workflows, for tests that kill their workers. Each step gives another result whenever it runs."""
+"""Workflows for tests that kill workers. Each run of a step returns a unique result, which exposes repeated steps."""
 
 import os
 import secrets
@@ -9,8 +9,9 @@ from typing import Final
 
 import raftq
 
-LOG_VARIABLE: Final = "STEPS_LOG"  # names the file in which each step writes what it got
-RESULTS: Final = 8  # of steps and child jobs, besides the signal
+# Names the file in which each step logs the results of the earlier steps.
+LOG_VARIABLE: Final = "STEPS_LOG"
+RESULTS: Final = 8  # the number of results of steps and child jobs in one workflow
 
 app = raftq.App("/stepping")
 
@@ -18,7 +19,7 @@ app = raftq.App("/stepping")
 def token(number: int, earlier: list[str]) -> str:
     """Log the results that have led to this step, and return a value that is unique to this run.
 
-    The body must not log them: it sees a result before that is stored, whereas a step begins only afterwards.
+    The workflow's body must not log them: it sees a result before it is stored, whereas a step begins only afterwards.
     """
     lines = [f"{number} {place} {result}\n" for place, result in enumerate(earlier)]
     with Path(os.environ[LOG_VARIABLE]).open("ab", buffering=0) as file:
@@ -28,7 +29,7 @@ def token(number: int, earlier: list[str]) -> str:
 
 @app.job
 def part(_item: int) -> str:
-    """Return such a value from a job of its own."""
+    """Return a unique value from a child job."""
     return secrets.token_hex(8)
 
 

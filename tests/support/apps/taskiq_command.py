@@ -13,7 +13,7 @@ END_S = 60
 
 @contextmanager
 def taskiq(url: str, folder: Path, *words: str) -> Iterator[None]:
-    """Run ``taskiq`` in a folder, with the address of the nodes in its environment, and end it politely."""
+    """Run the ``taskiq`` command in a folder, with ``RAFTQ_URL`` set to ``url``. Stop it with SIGTERM on exit."""
     with (folder / f"{words[0]}.log").open("ab") as log:
         process = subprocess.Popen(
             [sys.executable, "-m", "taskiq", *words],

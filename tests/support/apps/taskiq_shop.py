@@ -1,4 +1,4 @@
-"""A Taskiq application as anybody writes it, for tests of raftq's adapter: of raftq it knows one URL."""
+"""A typical Taskiq application, for tests of raftq's adapter. It is configured with a single raftq URL."""
 
 import os
 
@@ -7,7 +7,7 @@ from taskiq import TaskiqScheduler
 import raftq
 from raftq.adapters.taskiq import RaftqBroker, RaftqResultBackend, RaftqScheduleSource
 
-RUNS = "/runs"  # a task here for each run of `note`
+RUNS = "/runs"  # each run of `note` inserts a task here
 
 url = os.environ.get("RAFTQ_URL", "raftq://127.0.0.1:1")
 broker = RaftqBroker(url).with_result_backend(RaftqResultBackend(url))

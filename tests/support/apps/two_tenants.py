@@ -66,7 +66,7 @@ def onboard(shop: str) -> None:
 
 
 async def work_until(cluster: Cluster, states: dict[str, str]) -> None:
-    """Run a worker until the jobs of each shop are these, each as FUNCTION:STATE."""
+    """Run a worker until the jobs of each shop match ``states[shop]``, such as "check:failed pull:finished"."""
     client = cluster.client()
     async with serving(app.worker(client=cluster.client())), asyncio.timeout(WAIT_TIMEOUT_S):
         for shop, wanted in states.items():
@@ -94,7 +94,7 @@ async def traces_of(client: raftq.AsyncClient, shop: str) -> dict[str, list[Any]
 
 
 async def onboard_both(cluster: Cluster) -> dict[str, list[Any]]:
-    """Give both tenants their work, and return the traces of the one that stays."""
+    """Enqueue the work of both tenants, and return ``traces_of`` the tenant that stays."""
     refunds.clear()
     app.client = cluster.blocking_client()
     client = cluster.client()
@@ -116,7 +116,7 @@ def function_of_guide(language: str) -> str:
 
 
 async def check_offboarding(cluster: Cluster, offboard: Callable[[str], bool]) -> None:
-    """Check that a function waits for compensations but not for a dead letter, and removes only its tenant."""
+    """Check that ``offboard`` waits for compensations but not for a dead letter, and removes only its tenant."""
     client, neighbour = cluster.client(), await onboard_both(cluster)
     await client.pause_group("/shop", LEAVING)
     for _ in range(2):

@@ -1,4 +1,7 @@
-"""What type checkers must infer and refuse for batch jobs. mypy checks it in ``scripts/lint``, pyright in ``scripts/e2e pyright``."""
+"""The types that type checkers must infer for batch jobs, and the calls that they must reject.
+
+mypy checks this module in ``scripts/lint``, and pyright in ``scripts/e2e pyright``.
+"""
 
 # pyright: reportUnnecessaryTypeIgnoreComment=true
 
@@ -15,7 +18,8 @@ def embed(texts: list[str]) -> list[list[float]]:
     return [[float(len(text))] for text in texts]
 
 
-# To solve ``R`` in ``R | BaseException``, pyright 1.1.414 drops only that very class from a union, and mypy its subclasses too.
+# The return type lists several exceptions because type checkers differ. To infer ``R`` from ``R | BaseException``,
+# pyright 1.1.414 removes only that exact class from a union, whereas mypy also removes its subclasses.
 @app.batch_job(size=64)
 async def count(texts: Sequence[str]) -> list[int | Exception | raftq.Reject | raftq.Snooze]:
     return [len(text) or raftq.Reject("empty") for text in texts]

@@ -1,4 +1,4 @@
-"""Signals and updates as type checkers see them. An unneeded ``type: ignore`` is an error of its own."""
+"""Type checks for signals and updates. Each line with ``type: ignore`` must be a type error, or the check fails."""
 
 from typing import assert_type
 

@@ -21,7 +21,7 @@ Traceback (most recent call last):
   File "/srv/shop.py", line 7, in charge
     price = prices[order]
 KeyError: {HOSTILE}"""
-WAIT_MS = 60_000  # a loaded machine
+WAIT_MS = 60_000  # long enough for a busy machine
 expect.set_options(timeout=WAIT_MS)
 
 
@@ -46,7 +46,7 @@ class Shop:
         context = self.browser.new_context(color_scheme=scheme, reduced_motion="reduce")
         context.set_default_timeout(WAIT_MS)
         context.add_init_script(f"sessionStorage.setItem('raftq-token', '{secret_of(token)}')")
-        # The first formatter of Intl blocks a page for longer than any of its own tasks.
+        # Pages must work without Intl, because creating its first formatter takes longer than any of their own work.
         context.add_init_script("delete globalThis.Intl")
         page = context.new_page()
         page.on("pageerror", lambda error: self.errors.append(f"{path}: {error}"))

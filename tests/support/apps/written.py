@@ -41,7 +41,7 @@ class Aliases(BaseModel):
 class Invoice(BaseModel, extra="forbid"):
     net: Decimal
     number: int = Field(json_schema_extra={"readOnly": True})
-    note: str = None  # type: ignore[assignment] # as many applications have it
+    note: str = None  # type: ignore[assignment] # a mistyped default is common in applications
     cache: int = Field(default=0, exclude=True)
 
     @computed_field
@@ -120,7 +120,7 @@ for _name, _case in CASES.items():
 
 
 class Written(NamedTuple):
-    """The JSON of one value on each path, and the schema that a workflow's status has for its signal."""
+    """The JSON of one value as an argument, result, signal and reply, and the schema reported for the signal."""
 
     args: Any
     external_args: Any

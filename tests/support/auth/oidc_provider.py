@@ -1,8 +1,8 @@
 """An OpenID Connect provider for tests: it signs everybody in, with the claims that a test sets.
 
 provider = SignOn()
-signed = SignedTokens(provider.answer, ...)      # asks it without a network
-with serving(provider): ...                      # a browser and a node ask it at ``provider.url``
+signed = SignedTokens(provider.answer, ...)      # calls the provider without a network
+with serving(provider): ...                      # serves it over HTTP at ``provider.url``
 """
 
 import json
@@ -28,7 +28,7 @@ LIFE_S: Final = 60
 
 
 class SignOn:
-    """A provider with one key at a time. ``now_s`` is its clock; ``claims`` has the additional claims of its tokens."""
+    """A provider with one signing key at a time. ``now_s`` is its clock, and ``claims`` are added to its tokens."""
 
     def __init__(self, now_s: float = NOW_S) -> None:
         self.url = URL
@@ -45,7 +45,7 @@ class SignOn:
         """The secret that its clients must send to the token endpoint."""
         self.renewals: set[str] = set()
         """The valid refresh tokens. Each can be used once."""
-        self._asked: dict[str, dict[str, str]] = {}  # by the code that was given
+        self._asked: dict[str, dict[str, str]] = {}  # authorization requests, by issued code
         self.change_key("k1")
 
     def change_key(self, number: str) -> None:
@@ -67,7 +67,7 @@ class SignOn:
         return f"{asked['redirect_uri']}?{urlencode(answer | {'state': asked['state']})}"
 
     def answer(self, _entry: IssuerEntry | None, url: str, form: bytes | None = None) -> bytes:
-        """Answer a node."""
+        """Return the response body for a node's request to ``url``."""
         if self.is_away:
             raise ConnectionRefusedError("nobody is there")
         answers: dict[str, Callable[[], Mapping[str, Any]]] = {
@@ -119,7 +119,7 @@ class SignOn:
 
 @contextmanager
 def serving(provider: SignOn) -> Iterator[None]:
-    """Let browsers and nodes reach a provider at an address of its own."""
+    """Serve a provider over HTTP on a free loopback port, and set its ``url``."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

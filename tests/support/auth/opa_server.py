@@ -1,6 +1,6 @@
 """A stand-in for Open Policy Agent with EntroQ's policies and the data of its example ``examples/authz``.
 
-``RAFTQ_TEST_OPA=URL`` names a real one with the same policies and data: see ``scripts/e2e opa``.
+To use a real agent with the same policies and data, set ``RAFTQ_TEST_OPA=URL``: see ``scripts/e2e opa``.
 """
 
 import os
@@ -20,7 +20,7 @@ ALLOWED: Final = {
 
 
 def decide(question: dict[str, Any]) -> dict[str, Any]:
-    """Answer as the policies do."""
+    """Return the decision that EntroQ's example policies make for an authorization request."""
     subject = question["principal"]["subject"]
 
     def is_allowed(part: dict[str, Any], action: str) -> bool:
@@ -40,7 +40,11 @@ def decide(question: dict[str, Any]) -> dict[str, Any]:
 
 @asynccontextmanager
 async def answering(answer: Any = decide, **response: Any) -> AsyncIterator[str]:
-    """Return the URL of an agent that answers with this decision, or with a response that has these arguments."""
+    """Run a fake agent, and yield its URL.
+
+    ``answer`` computes each decision. If keyword arguments are given, the agent returns ``web.Response(**response)``
+    instead.
+    """
 
     async def respond(request: web.Request) -> web.Response:
         question = (await request.json())["input"]

@@ -14,7 +14,7 @@ def _openssl(*arguments: str, cwd: Path) -> None:
 
 
 class Authority:
-    """Signs certificates in a folder of its own."""
+    """A certificate authority that keeps its keys and certificates in ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -28,7 +28,7 @@ class Authority:
         )  # fmt: skip
 
     def certify(self, node_id: str, *, names: bool = True) -> PeerTls:
-        """A certificate of a node; without ``names`` only its common name identifies it."""
+        """Issue a node's certificate. With ``names=False``, it has a common name but no subject alternative name."""
         folder = self._folder
         (folder / "ext").write_text(
             f"subjectAltName=URI:raftq:node:{node_id}\n" if names else "basicConstraints=CA:FALSE\n"

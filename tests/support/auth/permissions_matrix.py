@@ -19,7 +19,7 @@ class Requirement(NamedTuple):
     permission: str
     on: str = "Q"
     is_told: bool = True
-    """Whether the refusal names the permission. Otherwise a token without ``read`` sees nothing."""
+    """Whether the error names the missing permission. If False, a token without ``read`` just finds nothing."""
 
 
 class Rule(NamedTuple):
@@ -40,7 +40,7 @@ def requires(request: Any, permission: str, on: str = "Q") -> Rule:
 
 
 TASK: Final = {"id": "T", "version": 0}
-# Of that task, which needs ``change`` because it has a dependent.
+# The permissions for moving the task ``T`` to the queue ``R``. They include ``change`` because ``T`` has a dependent.
 MOVE: Final = (
     Requirement("delete", is_told=False),
     Requirement("insert", "R"),
@@ -242,7 +242,8 @@ ENTROQ: Final[dict[str, tuple[Rule, ...]]] = {
     "NamespaceStats": (sees({}),),
 }
 
-# gRPC has the same handlers, so one rule for each shows that they get the token's service. It serves protocol 1.
+# gRPC shares its handlers with HTTP, so one rule per method suffices to show that permissions are checked. It serves
+# only version 1 of EntroQ's protocol.
 ENTROQ_OVER_GRPC: Final = {name: rules[:1] for name, rules in ENTROQ.items()} | {
     "ClaimDocs": (
         requires({"claimQuery": {"claimant": "me", "durationMs": 9_000, **SET}}, "claim"),

@@ -2,9 +2,9 @@
 
     tokens = Tokens(tmp_path, worker=["claim:/mail/*"])
     async with serving(tokens=tokens.store) as node: ...
-    tokens.write(worker=[...])     # and the store has read it
+    tokens.write(worker=[...])     # also reloads the store
 
-The secret of a token is its name behind ``rq_``.
+The secret of a token is ``rq_`` followed by its name.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ def secret_of(name: str) -> str:
 
 
 def write_tokens(path: Path, **permissions: Sequence[str]) -> None:
-    """Write a tokens file, all at once."""
+    """Write a tokens file atomically."""
     aside = path.with_suffix(".new")
     aside.write_text(
         "\n".join(
@@ -37,7 +37,7 @@ def all_but(permission: str, pattern: str = "*") -> list[str]:
 
 
 class Tokens:
-    """A tokens file and the store that a node has of it."""
+    """A tokens file, and the ``TokenStore`` through which a node reads it."""
 
     def __init__(self, folder: Path, **permissions: Sequence[str]) -> None:
         self.path = folder / "tokens.toml"
@@ -45,6 +45,6 @@ class Tokens:
         self.store = TokenStore(self.path)
 
     def write(self, **permissions: Sequence[str]) -> None:
-        """Replace the tokens; the store knows it on return."""
+        """Replace the tokens in the file, and reload the store."""
         write_tokens(self.path, **permissions)
         self.store.refresh(always=True)

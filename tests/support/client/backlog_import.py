@@ -1,4 +1,4 @@
-"""Run ``raftq import`` for another queue, into a cluster in memory."""
+"""Run ``raftq import`` from another queue system into an in-memory cluster."""
 
 import json
 from typing import Any
@@ -9,7 +9,7 @@ from tests.support.client.raftq_command import invoke
 
 
 def run_import(cluster: MemoryQueue[Any], *arguments: str) -> tuple[list[dict[str, Any]], str]:
-    """Return what the command reports: rows on stdout, and what it says on stderr."""
+    """Run the command, and return the JSON rows from its stdout and the text from its stderr."""
 
     class Opening:
         def connect(self, _url: str, **_options: object) -> raftq.Client:

@@ -1,4 +1,4 @@
-"""What jobs do according to the manual. The table of states and actions is read from ``docs/reference/jobs.md``."""
+"""A reference model of jobs. Its table of states and actions is read from ``docs/reference/jobs.md``."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -8,7 +8,8 @@ ACTIONS: Final = ("enqueue", "replace", "cancel", "requeue", "delete", "expire")
 ATTEMPTS: Final = 2
 BACKOFF_MS: Final = 3_600_000
 EXPIRES_MS: Final = 600_000
-RECHECK_MS: Final = 10_000  # if a job's argument has been requeued
+# The delay of a job that needs the result of another job which has been requeued.
+RECHECK_MS: Final = 10_000
 RETRY, DEAD, FINISHED, GONE = "retrying", "failed", "finished", "gone"
 
 
@@ -29,7 +30,7 @@ TABLE: Final = _read_table()
 
 @dataclass(eq=False, kw_only=True)
 class ModelJob:
-    """One use of a key. ``number`` is its argument and its result."""
+    """One job in the model. Successive jobs can share a key. ``number`` is both its argument and its result."""
 
     number: int
     key: str
@@ -41,7 +42,7 @@ class ModelJob:
     waits_for: list["ModelJob"] = field(default_factory=list, repr=False)
     due_ms: int = 0
     attempt: int = 0
-    is_held: bool = False  # also while it is cancelled, until its function stops
+    is_held: bool = False  # a cancelled job stays held until its function stops
     is_followed: bool = False
     was_claimed: bool = False
     was_unblocked: bool = False
@@ -63,7 +64,7 @@ class JobModel:
         return uses[-1] if uses and uses[-1].state != GONE else None
 
     def with_dependents(self, key: str) -> list[ModelJob]:
-        """Return the uses of a key, and all jobs that wait for them, directly or indirectly."""
+        """Return the jobs with this key, and all jobs that wait for them, directly or indirectly."""
         found = [job for job in self.jobs if job.key == key]
         for job in found:
             found += [one for one in self.jobs if job in one.waits_for and one not in found]
@@ -76,7 +77,7 @@ class JobModel:
     # --- actions ---------------------------------------------------------------------------------
 
     def enqueue(self, new: ModelJob, action: str) -> ModelJob:
-        """Return the job that has the key afterwards."""
+        """Apply the action "enqueue" or "replace", and return the job that has the key afterwards."""
         old = self.latest(new.key)
         effect = "" if old is None else self._effect(old, action)
         if old is not None and effect == "nothing":
@@ -98,7 +99,7 @@ class JobModel:
         return new
 
     def cancel(self, job: ModelJob) -> bool:
-        """Return whether it has an effect."""
+        """Cancel a job, and return whether that had an effect."""
         if self._effect(job, "cancel") == "nothing":
             return False
         if job.is_held:
@@ -108,7 +109,7 @@ class JobModel:
         return True
 
     def requeue(self, job: ModelJob) -> bool:
-        """Return False if it is refused."""
+        """Requeue a job. Return False if the request is refused."""
         if self._effect(job, "requeue") == "nothing":
             return True
         lacks_dependencies = job.dependencies and job.needs != "end" and not job.was_unblocked
@@ -120,7 +121,7 @@ class JobModel:
         return True
 
     def delete(self, job: ModelJob) -> bool:
-        """Return False if it is refused."""
+        """Delete a job. Return False if the request is refused."""
         if self._effect(job, "delete") == "refused" or job.is_held:
             return False
         self._end(job, GONE)
@@ -139,13 +140,13 @@ class JobModel:
     # --- workers ---------------------------------------------------------------------------------
 
     def claim(self, job: ModelJob) -> list[int] | None:
-        """Return the results that the function gets, or None if it is not called."""
+        """Claim a job. Return the dependencies' results that its function gets, or None if it is not called."""
         job.was_claimed = True
         parents = job.dependencies if job.needs == "result" else []
         if all(parent.state == FINISHED for parent in parents):
             job.state, job.is_held = "running", True
             return [parent.number for parent in parents]
-        if parents[0].has_ended():  # it has succeeded, but was deleted or cancelled later
+        if parents[0].has_ended():  # the parent succeeded, but was deleted or cancelled later
             job.state, job.attempt = DEAD, job.attempt + 1
         else:
             self._schedule(job, RECHECK_MS)

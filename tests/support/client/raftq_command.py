@@ -16,7 +16,7 @@ NOW_MS = 1_000_000
 
 
 class Ran(NamedTuple):
-    """What a command left behind."""
+    """The exit code, stdout and stderr of a command."""
 
     code: int
     out: str
@@ -24,7 +24,7 @@ class Ran(NamedTuple):
 
 
 class Opened:
-    """Returns the command a client of the double."""
+    """Connects the command to an in-memory queue, whatever URL it asks for."""
 
     def __init__(self, queue: MemoryQueue[ManualClock]) -> None:
         self._queue = queue
@@ -36,7 +36,7 @@ class Opened:
 def invoke(
     client: Any, *arguments: str, stdin: str | bytes = "", env: dict[str, str] | None = None
 ) -> Ran:
-    """Run one command. Stdout is no terminal, so rows are JSON lines unless ``-o`` says otherwise."""
+    """Run one command. Stdout is not a terminal, so rows are JSON lines unless ``-o`` selects another format."""
     clean = {"RAFTQ_URL": None, "RAFTQ_CLAIMANT": None, "USER": "ada"}
     runner = CliRunner(env=clean | (env or {}))
     vars(runner)["mix_stderr"] = False  # for click 8.1
@@ -47,7 +47,7 @@ def invoke(
 
 
 def task(id_: str = "t1", version: int = 1, **fields: Any) -> Task:
-    """A task that is ready since ten seconds."""
+    """Return a task that has been ready for ten seconds."""
     import msgspec
 
     value = fields.pop("value", None)
@@ -61,14 +61,14 @@ def task(id_: str = "t1", version: int = 1, **fields: Any) -> Task:
 
 
 def queue(name: str = "emails", **fields: Any) -> Queue:
-    """An empty queue, unless told otherwise."""
+    """Return the statistics of an empty queue, overridden by ``fields``."""
     plain: dict[str, Any] = dict.fromkeys(("tasks", "ready", "claimed", "delayed", "max_claims"), 0)
     rest: dict[str, Any] = {"oldest_ready_at": None, "order": "random", "paused": False}
     return Queue(name=name, **(plain | rest | fields))
 
 
 def cluster(**fields: Any) -> ClusterReply:
-    """A cluster of one that leads."""
+    """Return the status of a cluster whose only node is the leader."""
     member = Member(
         id="n1", role="leader", peer="", http="127.0.0.1:7677", text="127.0.0.1:7979",
         applied=77, lag=0, last_contact_ms=0, version="0.1.0",

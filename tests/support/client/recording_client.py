@@ -1,11 +1,11 @@
-"""A client that keeps no tasks: it writes down what it was asked, and answers what a test said.
+"""A mock client that records its calls, and returns the responses that a test has configured.
 
     client = RecordingClient(claim=[task], time=1_000)
     result = invoke(client, "claim", "emails")
     assert client.calls == [("claim", ("emails",), {"lease": 30, …}), …]
 
-A response that is an exception is raised; one that is a function is called with the arguments; a
-verb without a response gives an empty one.
+If the configured response is an exception, it is raised. If it is a function, it is called with the call's arguments. A
+method without a configured response returns an empty result.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from raftq.wire.events import TaskEventsReply
 
 
 class RecordingClient:
-    """Answers any method of a client."""
+    """Accepts and records calls of any client method."""
 
     def __init__(self, **answers: Any) -> None:
         self.answers: dict[str, Any] = {"time": 1_000_000, **answers}
@@ -56,7 +56,7 @@ class RecordingClient:
 
 
 class _Bridge:
-    """Runs a coroutine over a client whose methods are awaited."""
+    """Stands in for the sync client's bridge to asyncio: runs a coroutine with an async view of the client."""
 
     def __init__(self, client: RecordingClient) -> None:
         self._client = client

@@ -1,9 +1,10 @@
-"""A text node that says what a test tells it to, and remembers what it was asked.
+"""A fake node for the text protocol, which records requests and responds as a test's script decides.
 
     async with scripted(lambda call: reply_ok(call, {"now": 1})) as node:
         client = AsyncClient(node.url)
 
-A script takes each ``call`` and gives the bytes to answer, None for silence, or raises HangUp.
+A script is a function that takes a ``Call``. It returns the response's bytes or None for no response, or raises
+``HangUp``.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from raftq.wire.codes import CODES
 
 
 class Call(NamedTuple):
-    """One request as it came."""
+    """One request that the node has received."""
 
     rid: int
     verb: str
@@ -24,8 +25,8 @@ class Call(NamedTuple):
     body: bytes
 
 
-class HangUp(Exception):  # noqa: N818 - an order of the script
-    """Close the connection, after saying ``last_words``."""
+class HangUp(Exception):  # noqa: N818 - an instruction, not an error
+    """Raised by a script to make the node send these final bytes and close the connection."""
 
     def __init__(self, last_words: bytes = b"") -> None:
         super().__init__()
@@ -36,7 +37,7 @@ Script = Callable[[Call], bytes | None]
 
 
 class ScriptedNode:
-    """What happened at the node."""
+    """Serves connections with a script, and records the requests."""
 
     def __init__(self, script: Script) -> None:
         self.script = script
@@ -86,7 +87,7 @@ class ScriptedNode:
             await self._pinged.wait_for(lambda: self.pings >= times)
 
     def say(self, words: bytes) -> None:
-        """Say something on the newest connection."""
+        """Send bytes on the newest connection."""
         self._writers[-1].write(words)
 
     def hang_up(self) -> None:
@@ -110,13 +111,13 @@ async def _read_call(reader: asyncio.StreamReader) -> Call:
 
 
 def reply_ok(call: Call, document: Any) -> bytes:
-    """Write a good response."""
+    """Return the bytes of a successful response."""
     body = json.dumps(document).encode()
     return b"%d ok %d %b\n" % (call.rid, len(body), body)
 
 
 def reply_fail(call: Call, code: str, **fields: Any) -> bytes:
-    """Write a refusal."""
+    """Return the bytes of an error response."""
     known = CODES[code]
     problem = {
         "type": f"urn:raftq:problem:{code}",
@@ -132,12 +133,12 @@ def reply_fail(call: Call, code: str, **fields: Any) -> bytes:
 
 
 def task_document(id_: str = "t1", **fields: Any) -> dict[str, Any]:
-    """Write a task."""
+    """Return the JSON document of a task."""
     return {"id": id_, "version": 0, "queue": "q", "at": 1, **fields}
 
 
 def cluster_document(cluster_id: str) -> dict[str, Any]:
-    """Write the state of a cluster of one."""
+    """Return the status document of a single-node cluster."""
     return {
         "cluster_id": cluster_id, "node": "n1", "backend": "raft", "durability": "fdatasync",
         "term": 1, "leader": "n1", "index": 1, "members": [],
@@ -145,7 +146,7 @@ def cluster_document(cluster_id: str) -> dict[str, Any]:
 
 
 def well_behaved(call: Call) -> bytes:
-    """Answer any call with as little as it takes."""
+    """Return a minimal successful response to a call. This is the default script."""
     inserts = call.document.get("inserts", [])
     answers: dict[str, Any] = {
         "claim": {"tasks": [task_document(version=1, value=1)]},
@@ -160,7 +161,7 @@ def well_behaved(call: Call) -> bytes:
 
 @asynccontextmanager
 async def scripted(script: Script = well_behaved) -> AsyncIterator[ScriptedNode]:
-    """Start a node and stop it in the end."""
+    """Start a scripted node, and stop it on exit."""
     node = ScriptedNode(script)
     server = await asyncio.start_server(node.serve, "127.0.0.1", 0)
     host, port = server.sockets[0].getsockname()[:2]

@@ -1,4 +1,4 @@
-"""Workers in tests: one that serves in the background, handlers that wait to be told, and polling without sleeps."""
+"""Helpers for worker tests: a background worker, a handler that blocks until released, and polling without sleeps."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -11,7 +11,7 @@ from raftq.client.async_client import calls_of
 from raftq.testing import MemoryQueue
 from raftq.worker.worker import control_of
 
-WAIT_TIMEOUT_S: Final = 60.0  # a loaded machine gets there well within it
+WAIT_TIMEOUT_S: Final = 60.0  # long enough for a busy machine
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -23,7 +23,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 @asynccontextmanager
 async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
-    """Let a worker work; stop it at the end if it has not stopped, and pass on what it raised."""
+    """Run a worker in the background. On exit, stop it, and raise its exception if it has failed."""
     running = asyncio.create_task(worker.serve())
     try:
         await until(lambda: worker.state != "new" or running.done())
@@ -45,7 +45,7 @@ def lose_claim_in_outage(queue: MemoryQueue[Any], client: AsyncClient) -> None:
 
 
 def crash(worker: Worker) -> None:
-    """End a worker as the death of its process does: it commits and releases nothing."""
+    """Simulate a crash of the worker's process: the worker stops without committing or releasing its tasks."""
     for run in control_of(worker).active_runs:
         run.abandon()
     worker.stop_now()

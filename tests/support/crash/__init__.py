@@ -1,1 +1,1 @@
-"""Power cuts under load: a load generator, the history it writes, and the checker of that history."""
+"""Crash tests: kill, pause and restart nodes or workers under load, and check that no work is lost."""

@@ -1,4 +1,4 @@
-"""``scripts/e2e crash``: many rounds, one line of result; exit code 1 if a guarantee was violated."""
+"""``scripts/e2e crash``: run crash rounds, and print a summary. The exit code is 1 if a guarantee was violated."""
 
 import argparse
 import asyncio

@@ -1,4 +1,4 @@
-"""Jobs that harm the process they run in: the load of ``scripts/e2e crash --workers``. Each run is a line in a file."""
+"""Jobs that freeze their process or leak memory, for ``scripts/e2e crash --workers``. Each run is logged to a file."""
 
 import os
 import time
@@ -16,7 +16,7 @@ _leaked: list[bytes] = []
 
 @app.job(keep="1d")
 def work(number: int, how: str) -> None:
-    """Work for a moment, or do harm. Harm that ends the run is done once."""
+    """Freeze, leak, compute or sleep, as ``how`` says. A job freezes only in its first run, so it can finish later."""
     runs = Path(os.environ[RUNS_VARIABLE])
     is_first = f" {number} " not in runs.read_text()
     with runs.open("a") as file:

@@ -1,7 +1,6 @@
 """Every Backend that the conformance suite tests, and the capabilities of each.
 
-A subject owns a backend, the clock that it reads, and its lives: a durable one can be
-started again over what it kept.
+A ``Subject`` owns a backend and its clock. If the backend is durable, the subject can restart it on its stored data.
 """
 
 import asyncio
@@ -22,7 +21,7 @@ from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 START_MS: Final = 1_700_000_000_000
-ANSWER_S: Final = 60.0  # on a machine that others keep busy
+ANSWER_S: Final = 60.0  # a response timeout that is long enough for a busy machine
 
 
 class Node(Protocol):
@@ -35,11 +34,11 @@ class Node(Protocol):
         ...
 
     async def restarted(self) -> "Node":
-        """Restart it on its stored data."""
+        """Stop the backend, and restart it on its stored data."""
         ...
 
     async def after_power_cut(self) -> "Node":
-        """Crash it, and restart it on its durable data."""
+        """Crash the backend, and restart it on its durable data."""
         ...
 
 
@@ -82,7 +81,7 @@ class Kind(NamedTuple):
     """A kind of backend, and its capabilities."""
 
     open: Opened
-    is_durable: bool  # what it acknowledged survives the process
+    is_durable: bool  # whether acknowledged writes survive a restart
 
 
 class MemoryNode:
@@ -120,7 +119,7 @@ class OneNodeOfRaft:
 
 
 class NodeOverPostgres:
-    """A PostgreSQL backend over a schema of its own. Time is the test's."""
+    """A PostgreSQL backend with its own schema and a manual clock."""
 
     def __init__(self, server: Server, database: Database, now_ms: int = START_MS) -> None:
         self._server = server
@@ -156,7 +155,7 @@ async def postgres() -> AsyncIterator[Subject]:
     async with fresh_schema(server) as database:
         subject = Subject(NodeOverPostgres(server, database))
         await subject.backend.start()
-        try:  # an example that hypothesis gives up must leave no connections behind
+        try:  # close the connections even if Hypothesis aborts an example
             yield subject
         finally:
             await subject.backend.stop()

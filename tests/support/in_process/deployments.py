@@ -1,4 +1,4 @@
-"""The same cluster in several forms: the client's double, and text and HTTP servers over each store.
+"""Interchangeable deployments for client tests: the in-memory test double, and text and HTTP servers on each store.
 
     async with DEPLOYMENTS["text"]() as cluster:
         client = cluster.client("me")
@@ -33,7 +33,7 @@ STOP_S: Final = 5.0
 
 
 class Cluster:
-    """One deployment. ``open_client`` makes a client with a claimant (None: its own)."""
+    """One deployment. ``open_client`` creates a client with a given claimant, or with the default one for None."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Cluster:
         return client
 
     async def pass_time(self, ms: int) -> None:
-        """Move the clock, and let what is due happen."""
+        """Advance the clock, and fire the timers that are due."""
         await self.clock.advance(ms)
         self._after_time()
 

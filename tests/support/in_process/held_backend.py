@@ -1,11 +1,11 @@
-"""A memory backend whose clock stands still, and which holds submissions or their outcomes back.
+"""A memory backend with a manual clock, which can delay submitted operations or their outcomes.
 
     backend = HeldBackend()
-    backend.hold_outcomes = True         # what is submitted is applied at once, and reported later
-    backend.tell()                       # now
-    backend.hold_claims = True           # claims are not even applied
-    backend.apply()                      # now; or: backend.fail(outcome)
-    backend.hold_everything = True       # nor is anything else
+    backend.hold_outcomes = True         # apply operations at once, but withhold their outcomes
+    backend.tell()                       # deliver the outcomes
+    backend.hold_claims = True           # queue claims instead of applying them
+    backend.apply()                      # apply them; backend.fail(outcome) fails them instead
+    backend.hold_everything = True       # queue all operations
 
 It remembers every operation that was submitted.
 """
@@ -41,7 +41,7 @@ START_MS = 1_700_000_000_000
 
 
 class HeldBackend:
-    """See the module."""
+    """A memory backend that records operations, and delays them or their outcomes until a test releases them."""
 
     def __init__(self, seed: int = 1) -> None:
         self.clock_ms = START_MS
@@ -50,8 +50,8 @@ class HeldBackend:
         self.hold_everything = False
         self.hold_claims = False
         self.hold_outcomes = False
-        self.hands_over = False  # waiting claims follow the tasks for which they wait
-        self.failure: NotDone | None = None  # the outcome of every submission
+        self.hands_over = False  # whether the backend itself hands new tasks to waiting claims
+        self.failure: NotDone | None = None  # if set, every submission fails with it
         self.read_failure: BackendError | None = None
         self.is_started = False
         self._memory = MemoryBackend(clock=lambda: self.clock_ms, seed=seed)
@@ -61,7 +61,7 @@ class HeldBackend:
     # --- for the test -------------------------------------------------------------------------
 
     def apply(self) -> None:
-        """Apply what was held back, in order."""
+        """Apply the held submissions, in order."""
         waiting, self._waiting = self._waiting, []
         for operations, sink in waiting:
             self._memory.submit(operations, self._held(sink))
@@ -103,7 +103,7 @@ class HeldBackend:
             self._memory.submit(operations, self._held(sink))
 
     def wait(self, number: int, claim: op.Claim) -> None:
-        """Leave waiting claims to the service, unless a test wants otherwise."""
+        """Register a waiting claim if ``hands_over`` is set. Otherwise the service has to retry the claim."""
         if self.hands_over:
             self._memory.wait(number, claim)
 

@@ -3,7 +3,7 @@
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/v1/time")
 
-Time stands still until the test moves it. Knows HTTP just well enough to read an answer.
+The node has a manual clock. The peer implements just enough of HTTP to read a response.
 """
 
 import asyncio
@@ -106,7 +106,7 @@ class Peer:
 
     def stop_reading(self) -> None:
         """Stop reading."""
-        self._writer.transport.pause_reading()  # type: ignore[attr-defined] # it can read too
+        self._writer.transport.pause_reading()  # type: ignore[attr-defined] # it is bidirectional
 
     async def first_byte(self) -> bytes:
         """Return the first byte that the server sends; none if it closes the connection."""
@@ -126,7 +126,7 @@ class Peer:
 
 
 def samples_of(metrics: bytes) -> list[str]:
-    """Return the lines of a scrape, without the label that all of them have."""
+    """Return the lines of a Prometheus scrape, without the ``cluster`` label."""
     return re.sub(r'{cluster="[^"]*"}|cluster="[^"]*",', "", metrics.decode()).splitlines()
 
 
@@ -138,7 +138,7 @@ def request(
     document: Any = None,
     body: bytes = b"",
 ) -> bytes:
-    """Return the bytes of a request; a document brings its Content-Type if none is given."""
+    """Return the bytes of a request. A ``document`` is sent as JSON, which is then the default Content-Type."""
     fields = dict(headers)
     if document is not None:
         fields.setdefault(*JSON)
@@ -152,7 +152,7 @@ def request(
 
 class Node(ServedNode[HttpServer]):
     def peer(self, tls: ssl.SSLContext | None = None) -> Peer:
-        """Make a peer; entering it connects, with TLS if there is a context for it."""
+        """Return a peer that connects in ``async with``, over TLS if ``tls`` is given."""
         return Peer(*self.server.address, tls)
 
 

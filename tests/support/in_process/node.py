@@ -3,8 +3,8 @@
     with stored_in("postgres"):
         async with running(ManualClock()) as node, listening(text_server(node.authenticator)) as server: ...
 
-The suites under ``tests/conformance`` that start a node run once for each store. Of three nodes it is one that
-follows. Disks are in memory.
+The suites under ``tests/conformance`` that start a node run once for each store. In the cluster of three nodes, the
+node under test is a follower. Disks are in memory.
 """
 
 import asyncio
@@ -38,12 +38,12 @@ S = TypeVar("S", bound=Server)
 
 NODE_ID: Final = "n1"
 START_MS: Final = 1_800_000_000_000
-ANSWER_S: Final = 60.0  # a loaded machine answers well within it
+ANSWER_S: Final = 60.0  # a response timeout that is long enough for a busy machine
 MEMORY: Final = "memory"
 RAFT: Final = "raft"
 CLUSTER: Final = "cluster"
 POSTGRES: Final = "postgres"
-# In another shard than the node that is asked; not each test can use it.
+# With this store, clients connect to a node that forwards their requests to another shard. Not every test supports it.
 ELSEWHERE: Final = "elsewhere"
 QUICK: Final = (MEMORY, POSTGRES)
 STORES: Final = (MEMORY, RAFT, CLUSTER, POSTGRES)
@@ -76,7 +76,7 @@ class ManualClock:
 
 
 class RunningNode(NamedTuple):
-    """A started node without servers. With ``ELSEWHERE``, the authenticator belongs to the other shard."""
+    """A started node without servers. With the store ``ELSEWHERE``, the authenticator is the forwarding node's."""
 
     backend: Backend
     service: Service
@@ -128,20 +128,20 @@ class ServedNode(Generic[S]):
     clock: ManualClock
 
     async def until_waiting(self, count: int = 1) -> None:
-        """Return once so many claims wait at this node."""
+        """Wait until exactly ``count`` claims are waiting at this node."""
         await until(lambda: self.service.waiting() == count)
 
     async def until_served(self, count: int) -> None:
-        """Return once so many connections are served."""
+        """Wait until the server is serving exactly ``count`` connections."""
         await until(lambda: self.server.served == count)
 
     def pass_time(self, ms: int) -> None:
-        """Move the clock and let what is due happen."""
+        """Advance the clock, and fire the timers that are due."""
         self.clock.now_ms += ms
         self.service.check_due()
 
     def look_at_connections(self, *, later_s: float) -> None:
-        """Let the server close the connections that would have timed out by then."""
+        """Run the server's check for timed-out connections as if ``later_s`` seconds had passed."""
         self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
 
 
@@ -154,7 +154,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def _asked_service(service: Service, clock: Callable[[], int]) -> AsyncIterator[Service]:
-    """Return the service of the node that clients ask. It is another one if the tasks are elsewhere."""
+    """Yield the service that clients call: ``service``, or with ``ELSEWHERE`` another shard's that forwards to it."""
     if _current[-1] == ELSEWHERE:
         async with asked_elsewhere(service, clock) as other:
             yield other
@@ -166,7 +166,7 @@ async def _asked_service(service: Service, clock: Callable[[], int]) -> AsyncIte
 async def _opened_store(
     clock: Callable[[], int], memory: Callable[[], Backend] | None
 ) -> AsyncIterator[Backend]:
-    """Make a backend, not started, whose time is the clock's; ``memory`` makes one in memory."""
+    """Yield an unstarted backend for the current store. ``memory``, if given, creates the in-memory backend."""
     store = _current[-1]
     if store == POSTGRES:
         async with fresh_schema(shared_server()) as database:
@@ -178,7 +178,7 @@ async def _opened_store(
     elif store == CLUSTER:
         cluster = RaftCluster(clock=clock, spill=SPILL_ALL)
         yield await cluster.form_around(NODE_ID, 3)
-        del cluster.backends[NODE_ID]  # its creator has stopped it
+        del cluster.backends[NODE_ID]  # the caller has already stopped this backend
         await cluster.close()
     elif memory is not None:
         yield memory()
@@ -187,7 +187,7 @@ async def _opened_store(
 
 
 class _CheckingBackend(MemoryBackend):
-    """Fails if a node forwards what the leader of a cluster would refuse from it."""
+    """A memory backend that validates each submission as a Raft leader validates those that followers forward."""
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         check_segment(decode_segment(encode_segment(operations)))

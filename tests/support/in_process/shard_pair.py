@@ -42,7 +42,7 @@ SECRET: Final = "of all shards, for tests"
 
 
 def file_text(prefixes: dict[str, str]) -> str:
-    """Write the file of shards with these prefixes; "" is the shard that owns all others."""
+    """Return the text of a shard file. ``prefixes`` maps each shard to its prefixes, or to "" for the default shard."""
     text = f'secret = "{SECRET}"\n'
     for name, owned in prefixes.items():
         text += f'[{name}]\nnodes = ["{name}:1"]\n'
@@ -51,7 +51,7 @@ def file_text(prefixes: dict[str, str]) -> str:
 
 
 def shard_file(folder: str | Path, own: str, text: str) -> ShardFile:
-    """Read a file of shards as a node does."""
+    """Write a shard file, and load it as a node of the shard ``own`` does."""
     path = Path(folder) / f"{own}.toml"
     path.write_text(text)
     path.chmod(0o600)
@@ -59,7 +59,7 @@ def shard_file(folder: str | Path, own: str, text: str) -> ShardFile:
 
 
 class Node(NamedTuple):
-    """The only node of a shard: what clients ask, and what other shards ask."""
+    """The only node of a shard. Clients call ``service``, and other shards connect to ``server``."""
 
     service: ShardedService
     own: Service
@@ -69,7 +69,7 @@ class Node(NamedTuple):
 
 
 class JoinedShards:
-    """Nodes by the name of their shard. ``away`` are those that cannot be reached."""
+    """The nodes, by the name of their shard. ``away`` has the names of the unreachable shards."""
 
     def __init__(self, folder: str) -> None:
         self._folder = Path(folder)
@@ -80,22 +80,22 @@ class JoinedShards:
         return self.nodes[name].service
 
     def own(self, name: str) -> Service:
-        """Return a service that knows no other shards."""
+        """Return a shard's local service, which does not forward requests."""
         return self.nodes[name].own
 
     def tell(self, name: str, **prefixes: str) -> None:
-        """Give the node of a shard another file."""
+        """Replace the shard file of one node, and reload it."""
         text = file_text({"main": "", **prefixes})
         (self._folder / f"{name}.toml").write_text(text)
         self.nodes[name].router.file.refresh(always=True)
 
     def lose(self, name: str) -> None:
-        """Break all connections to a shard, and let nobody connect again."""
+        """Close all connections to a shard, and refuse new ones."""
         self.away.add(name)
         self.nodes[name].server.stop()
 
     async def connect(self, address: str, protocol: asyncio.Protocol) -> None:
-        """Connect as a network does."""
+        """Connect ``protocol`` to the shard at ``address``, through a socket pair."""
         name = address.partition(":")[0]
         if name in self.away or name not in self.nodes:
             raise PeerRequestError(f"{address} is away")
@@ -150,7 +150,7 @@ async def asked_elsewhere(
     """Return a node to which clients can send any request, which it forwards to ``service``."""
     own = Service(MemoryBackend(clock=clock, node_id="n1"), service.limits, service.new_id)
     await own.start()
-    await own.can_commit()  # its log is another one, and not empty
+    await own.can_commit()  # commit an entry, so that this node has a non-empty log of its own
     async with _joined({"main": service, "asked": own}, {"main": "", "asked": "asked"}) as shards:
         yield shards["asked"]
     await own.stop()
@@ -172,13 +172,13 @@ async def _joined(
             await shards.until_joined()
             yield shards
         finally:
-            shards.away |= shards.nodes.keys()  # nobody reconnects to a node that stops later
+            shards.away |= shards.nodes.keys()  # prevent reconnects during the shutdown
             for node in shards.nodes.values():
                 await node.router.stop()
                 await node.mover.stop()
             for node in shards.nodes.values():
                 node.server.stop()
-            await asyncio.sleep(0)  # then the sockets are closed
+            await asyncio.sleep(0)  # let the event loop close the sockets
 
 
 class _Direct(NamedTuple):
@@ -199,7 +199,7 @@ class _Direct(NamedTuple):
 
 
 def client_of(service: Service) -> AsyncClient:
-    """Make a client that asks the node with this service."""
+    """Return a client that calls this service directly, without a network."""
     return AsyncClient(transport=_Direct(service))
 
 

@@ -26,13 +26,13 @@ HONEST: Final = "honest"
 
 
 def text_call(verb: str, **fields: Any) -> bytes:
-    """Return the bytes of a ``call``."""
+    """Return the bytes of a ``call`` request of the text protocol."""
     body = json.dumps(fields).encode()
     return b"7 call %b %d %b\n" % (verb.encode(), len(body), body)
 
 
 def bearer(token: str) -> tuple[str, str]:
-    """Return the header of a token."""
+    """Return the HTTP header that authenticates with the token of this name."""
     return "Authorization", f"Bearer {secret_of(token)}"
 
 
@@ -57,7 +57,7 @@ class SharedNode:
         return await self.opened.enter_async_context(http_node.Peer(*self.http_address))
 
     async def work(self, token: str) -> list[Answer]:
-        """Do what an ordinary program does, over both protocols. Return the HTTP responses."""
+        """Send a typical client's requests, over HTTP and the text protocol. Return the HTTP responses."""
         http, (text, said) = await self.http_peer(), await self.text_peer(token)
         assert said == b"1 authed\n"
 
@@ -86,7 +86,7 @@ class SharedNode:
 @asynccontextmanager
 async def shared_node(folder: Path, limits: Limits) -> AsyncIterator[SharedNode]:
     """Start a node, and stop it on exit."""
-    # Not "all", because a token with all permissions has no limit on its keys.
+    # Do not grant "all", because such a token is exempt from the limit on idempotency keys.
     permissions = ["read,insert,claim,change,delete:*", "admin:/greedy/*"]
     tokens = Tokens(folder, **{GREEDY: permissions, HONEST: permissions})
     async with (

@@ -3,7 +3,7 @@
     async with serving() as node, node.peer() as peer:
         assert await peer.ask(b"1 ping\\n", 7) == b"1 pong\\n"
 
-Time stands still until the test moves it. Knows nothing of the protocol.
+The node has a manual clock. The peer does not parse the protocol.
 """
 
 import asyncio
@@ -80,7 +80,7 @@ class Peer:
         await self.writer.drain()
 
     async def ask(self, text: bytes, reply_bytes: int) -> bytes:
-        """Send bytes and return as many of the replies."""
+        """Send bytes, and return the next ``reply_bytes`` bytes from the server."""
         await self.send(text)
         return await self.read(reply_bytes)
 
@@ -121,7 +121,7 @@ class Peer:
 
     def stop_reading(self) -> None:
         """Stop reading, which applies backpressure to the server."""
-        self.writer.transport.pause_reading()  # type: ignore[attr-defined] # it can read too
+        self.writer.transport.pause_reading()  # type: ignore[attr-defined] # it is bidirectional
 
     def die(self) -> None:
         """Reset the connection, as a killed process does."""
@@ -136,7 +136,7 @@ class Peer:
 
 class Node(ServedNode[TextServer]):
     def peer(self, tls: ssl.SSLContext | None = None) -> Peer:
-        """Make a peer; entering it connects, with TLS if there is a context for it."""
+        """Return a peer that connects in ``async with``, over TLS if ``tls`` is given."""
         return Peer(*self.server.address, tls)
 
 

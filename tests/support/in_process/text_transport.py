@@ -6,7 +6,7 @@ from typing import Any
 
 
 class Options:
-    """Takes the place of a socket: remembers the options that are set."""
+    """A fake socket that records the options that are set on it."""
 
     family = 0  # aiohttp sets options of its own only for TCP
 
@@ -18,16 +18,16 @@ class Options:
 
 
 class FakeTransport(asyncio.Transport):
-    """Keeps what is written until the peer reads it, and tells the protocol as a real one does."""
+    """Records writes, and pauses and resumes the protocol's writing like a real transport with a slow peer."""
 
     def __init__(self, protocol: asyncio.Protocol) -> None:
         super().__init__()
         self.writes: list[bytes] = []
         self.is_reading_paused = False
         self.has_ended = False  # write_eof was called
-        self.peer_is_gone = False  # though nobody has told the protocol
+        self.peer_is_gone = False  # the peer has disconnected, but the protocol was not notified
         self.was_aborted = False
-        self.knows_half_ends = True  # as all but TLS do
+        self.knows_half_ends = True  # all real transports but TLS can half-close
         self.options = Options()
         self._protocol = protocol
         self._is_closing = False
@@ -46,18 +46,18 @@ class FakeTransport(asyncio.Transport):
         self._takes_all = False
 
     def read_all_but(self, unread_bytes: int) -> None:
-        """The peer reads, and leaves so much."""
+        """Let the peer read until ``unread_bytes`` remain in the write buffer."""
         self._unread_bytes = unread_bytes
         if unread_bytes <= self._high_bytes:
             self._protocol.resume_writing()
 
     def end(self) -> None:
-        """The peer sends no more."""
+        """Deliver an EOF from the peer."""
         if not self._protocol.eof_received():
             self.close()
 
     def lose(self) -> None:
-        """The connection is lost."""
+        """Notify the protocol that the connection is lost."""
         self._is_closing = True
         self._protocol.connection_lost(None)
 

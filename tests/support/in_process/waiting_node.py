@@ -1,4 +1,4 @@
-"""A service over a backend that holds things back, and claims that wait at it."""
+"""A service over a ``HeldBackend``, for tests of long-polling claims."""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from raftq_cluster.service.service import Service
 from tests.support.in_process.held_backend import HeldBackend
 from tests.support.state_machine.task_table import claim, modify
 
-LONG_MS: Final = 3_600_000  # longer than any test: a wait that ends has been ended
+LONG_MS: Final = 3_600_000  # longer than any test, so that no claim times out by itself
 UNAVAILABLE: Final = NotDone("unavailable", "no leader")
 
 
@@ -34,7 +34,7 @@ class Waiter:
 
     @property
     def ids(self) -> list[str] | None:
-        """Ids of the tasks it got; None while it waits."""
+        """The ids of the claimed tasks, or None while the claim is waiting."""
         if not self.told:
             return None
         (outcome,) = self.told
@@ -43,7 +43,7 @@ class Waiter:
 
 
 class WaitingNode:
-    """A service over a backend that holds things back."""
+    """A service over a ``HeldBackend``, with which a test can delay operations and their outcomes."""
 
     def __init__(self, limits: Limits | None = None, seed: int = 1) -> None:
         self.backend = HeldBackend(seed)

@@ -1,7 +1,7 @@
 """A PostgreSQL proxy that can drop the connection at the worst moment: after a commit, before its response.
 
 async with CuttingProxy(port) as proxy:
-    proxy.cut_after(b"COMMIT\0")      # the server is told, the client never hears
+    proxy.cut_after(b"COMMIT\0")      # the server commits, but the client gets no response
 """
 
 import asyncio
@@ -111,5 +111,5 @@ class CuttingProxy:
                 self.refuses = self._is_permanent
                 raise ConnectionResetError
             await self._pass(writer, piece)
-        await self._pass(writer, b"")  # a silent connection does not report its end either
+        await self._pass(writer, b"")  # a blackholed connection must not forward the close either
         writer.transport.abort()

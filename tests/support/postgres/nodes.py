@@ -1,4 +1,4 @@
-"""Nodes over a log in PostgreSQL, whose clock is the database's unless a test gives one."""
+"""Nodes on the PostgreSQL backend. They use the database's clock, unless a test passes its own."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -15,7 +15,7 @@ from tests.support.postgres.backends import postgres_backend
 
 
 class PlainNode:
-    """A backend as a subject wants it; neither its clock nor its life is the subject's."""
+    """Wraps a backend for use in a ``Subject``, without support for moving the clock or restarting."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
@@ -36,7 +36,8 @@ async def node_over(database: Database, **options: Any) -> AsyncIterator[Subject
     backend = postgres_backend(database, **options)
     await backend.start()
     try:
-        await backend.read(Time())  # or the entries of its start would race with those of the test
+        # Wait for the log entries of the node's startup, so that they do not race with the test's.
+        await backend.read(Time())
         yield Subject(PlainNode(backend))
     finally:
         await backend.stop()
@@ -44,7 +45,7 @@ async def node_over(database: Database, **options: Any) -> AsyncIterator[Subject
 
 @asynccontextmanager
 async def person_at(database: Database) -> AsyncIterator[asyncpg.Connection]:
-    """Somebody else's connection to the same database."""
+    """Open a direct connection to the nodes' database, as an operator or an application would."""
     connection = await asyncpg.connect(database.dsn)
     try:
         yield connection
@@ -53,7 +54,7 @@ async def person_at(database: Database) -> AsyncIterator[asyncpg.Connection]:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait until a condition holds, which may have to be awaited."""
+    """Poll until a condition holds. ``condition`` may be a plain or an async function."""
     async with asyncio.timeout(ANSWER_S):
         while True:
             found = condition()

@@ -1,10 +1,10 @@
-"""A PostgreSQL server for tests: somebody's by ``RAFTQ_TEST_PG_DSN``, or one of our own on loopback.
+"""A PostgreSQL server for tests: the external one in ``RAFTQ_TEST_PG_DSN``, or else a temporary one on loopback.
 
-    server = shared_server()             # one per test process; ended with it
+    server = shared_server()             # one per test process, stopped when that exits
     async with fresh_schema(server) as place: ...
 
-The programs are the system's, or those that ``RAFTQ_TEST_PG_BIN`` names; without them, the tests fail. The server runs
-as an ordinary user, since it refuses to run as root.
+The binaries come from the folder ``RAFTQ_TEST_PG_BIN``, or else from the system. Without them, the tests are skipped,
+or fail in CI. The server runs as an ordinary user, since it refuses to run as root.
 """
 
 import asyncio
@@ -33,11 +33,12 @@ from tests.support import requirements
 
 DSN_VARIABLE: Final = "RAFTQ_TEST_PG_DSN"
 BINARIES_VARIABLE: Final = "RAFTQ_TEST_PG_BIN"
-START_S: Final = 300.0  # on a machine that others keep busy
+START_S: Final = 300.0  # long enough for a busy machine
 STOP_S: Final = 120.0
-USERS: Final = ("postgres", "nobody")  # whom root lets run it
-# Safe against everything but the loss of the machine, which tests do not have; and small.
-# JIT loads LLVM at its first use, which takes twice as long as the rest of a typical test.
+# If the tests run as root, the server runs as the first of these users that exists.
+USERS: Final = ("postgres", "nobody")
+# Settings for a fast, small server. Without fsync, only a crash of the whole machine can lose data. JIT is off because
+# it loads LLVM at its first use, which takes twice as long as the rest of a typical test.
 FAST: Final = {"fsync": "off", "full_page_writes": "off", "shared_buffers": "64MB", "jit": "off"}
 _PR_SET_PDEATHSIG: Final = 1
 _EMPTY: Final = """
@@ -50,12 +51,12 @@ DELETE FROM raftq.rejected; DELETE FROM raftq.permission;
 UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT, full_prefixes = DEFAULT;
 """
 _numbers = count(1)
-_free: dict[str, list[str]] = {}  # schemas by server
+_free: dict[str, list[str]] = {}  # the schemas that can be reused, by the server's DSN
 _control: dict[str, psycopg.Connection[Any]] = {}  # the connection that empties schemas, by server
 
 
 def find_binaries() -> Path:
-    """Find the folder with ``initdb`` and ``postgres``; ``RAFTQ_TEST_PG_BIN`` names another version's."""
+    """Return the folder with ``initdb`` and ``postgres``. ``RAFTQ_TEST_PG_BIN`` overrides the search."""
     if os.environ.get(BINARIES_VARIABLE):
         return Path(os.environ[BINARIES_VARIABLE])
     found = sorted(
@@ -76,7 +77,7 @@ class PostgresServer:
     """A server in a folder of its own.
 
     Args:
-        settings: of postgresql.conf, besides the usual ones.
+        settings: parameters of postgresql.conf; by default ``FAST``.
         binaries: where ``initdb`` and ``postgres`` are.
     """
 
@@ -123,21 +124,21 @@ class PostgresServer:
                 stdout=log,
                 stderr=log,
                 cwd=self.folder,
-                preexec_fn=_die_with_parent,  # noqa: PLW1509 - one call, and no locks
+                preexec_fn=_die_with_parent,  # noqa: PLW1509 - the function takes no locks
                 **self._as,
             )
         self._wait()
         return self
 
     def kill(self) -> None:
-        """Kill -9 the server; those of its children that hold its memory end themselves."""
+        """Kill the postmaster with SIGKILL. Its child processes notice that, and exit by themselves."""
         if self._child is not None:
             self._child.kill()
             self._child.wait(STOP_S)
             self._child = None
 
     def crash(self) -> None:
-        """End at once, without a checkpoint: what is durable is what the log has."""
+        """Shut down immediately, without a checkpoint, so that the next start must recover from the WAL."""
         if self._child is not None:
             self._child.send_signal(signal.SIGQUIT)
             self._child.wait(STOP_S)
@@ -146,10 +147,12 @@ class PostgresServer:
     @contextmanager
     def frozen(self) -> Iterator[None]:
         """Stop all server processes during the block, as in a paused VM. Their sockets still accept data."""
-        os.kill(self.pid, signal.SIGSTOP)  # first, so that it neither starts nor reaps a process
+        # Stop the postmaster first, so that it neither starts nor reaps a child meanwhile.
+        os.kill(self.pid, signal.SIGSTOP)
         pids = [self.pid]
         try:
-            for stat in Path("/proc").glob("[0-9]*/stat"):  # each has a process group of its own
+            # Find the children by their parent's pid, because each has its own process group.
+            for stat in Path("/proc").glob("[0-9]*/stat"):
                 with suppress(OSError):  # the process has ended
                     _state, parent, *_ = stat.read_bytes().rpartition(b")")[2].split()
                     if int(parent) == self.pid:
@@ -184,7 +187,7 @@ class PostgresServer:
         assert done.returncode == 0, (done.stdout + done.stderr).decode(errors="replace")
 
     def _wait(self) -> None:
-        """Wait until it takes connections: its response to a client is the only sure sign."""
+        """Poll with ``pg_isready`` until the server accepts connections."""
         deadline = time.monotonic() + START_S
         ready = [str(self._binaries / "pg_isready"), "-q", "-h", "127.0.0.1", "-p", str(self.port)]
         while time.monotonic() < deadline:
@@ -201,13 +204,13 @@ class PostgresServer:
 
 
 class ForeignServer:
-    """Somebody's server, which is neither ended nor crashed."""
+    """An external server, which the tests never stop or crash."""
 
     def __init__(self, dsn: str) -> None:
         self.dsn = dsn
 
     def crash(self) -> None:
-        """Leave it alone."""
+        """Do nothing, because the tests do not own this server."""
 
     def start(self) -> "ForeignServer":
         return self
@@ -233,7 +236,7 @@ def shared_server() -> Server:
 
 @asynccontextmanager
 async def fresh_schema(server: Server, *, listens: bool = True) -> AsyncIterator[Database]:
-    """Return a schema without any tasks. It is kept for the next one who asks: emptying is quick."""
+    """Yield an empty schema. It is reused afterwards, because emptying a schema is faster than creating one."""
     name = await _taken_schema(server)
     yield Database(server.dsn, name, listens)
     _free[server.dsn].append(name)
@@ -241,7 +244,7 @@ async def fresh_schema(server: Server, *, listens: bool = True) -> AsyncIterator
 
 @contextmanager
 def fresh_flags(server: Server) -> Iterator[tuple[str, ...]]:
-    """Return the flags of nodes over a schema without any tasks, for tests without a loop."""
+    """Yield the ``raftqd`` flags that select an empty schema. This is ``fresh_schema`` for synchronous tests."""
     name = asyncio.run(_taken_schema(server))
     yield "--backend", "postgres", "--postgres-dsn", server.dsn, "--postgres-schema", name
     _free[server.dsn].append(name)
@@ -264,9 +267,10 @@ async def _taken_schema(server: Server) -> str:
 
 
 def _empty(dsn: str, name: str) -> None:
-    """Delete all rows, over a connection that outlives the event loops of tests: a new one takes far longer to do it."""
+    """Delete all rows of a schema. All tests share one connection for this, because a new one is much slower."""
     sql = schema.in_schema(_EMPTY, name).encode()
-    with suppress(KeyError, psycopg.OperationalError):  # none yet, or the server was crashed since
+    # Fall through if there is no connection yet, or if a test has crashed the server since.
+    with suppress(KeyError, psycopg.OperationalError):
         _control[dsn].execute(sql)
         return
     _control[dsn] = psycopg.connect(dsn, autocommit=True)
@@ -275,7 +279,7 @@ def _empty(dsn: str, name: str) -> None:
 
 
 def server_user() -> str:
-    """Return the user as which root runs a server."""
+    """Return the user that runs a server if the tests run as root."""
     for name in USERS:
         with suppress(KeyError):
             return pwd.getpwnam(name).pw_name
@@ -283,7 +287,7 @@ def server_user() -> str:
 
 
 def _who() -> dict[str, Any]:
-    """The user to run as: root drops its privileges."""
+    """Return the ``subprocess`` arguments that drop root's privileges, or none for an ordinary user."""
     if os.getuid() != 0:
         return {}
     entry = pwd.getpwnam(server_user())

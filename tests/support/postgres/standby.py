@@ -23,7 +23,7 @@ WHERE state = 'streaming'
 
 
 class PostgresPair:
-    """Two servers; ``place`` names both. For the loop that entered it."""
+    """A primary and its standby. ``place`` has a DSN with both. Use the pair in a single event loop."""
 
     def __init__(self, *, is_synchronous: bool, name: str = "raftq") -> None:
         self._is_synchronous = is_synchronous
@@ -75,7 +75,7 @@ class PostgresPair:
         await connection.close()
 
     def cut_off(self) -> None:
-        """Let the standby receive nothing any more."""
+        """Cut the replication stream, and keep the standby from reconnecting."""
         self.proxy.refuses = True
         self.proxy.hang_up()
 

@@ -5,7 +5,7 @@
         cluster.start("n1")                # comes back with its directory and its ports
         cluster.join("n4")                 # through any live node
 
-Ports stay a node's own from one start to the next. Nothing waits by the clock: ``until`` asks until it is so.
+A node keeps its ports across restarts. Instead of sleeping for a fixed time, tests poll with ``until``.
 """
 
 import json
@@ -21,8 +21,8 @@ from typing import Any, Final, Self
 from free_ports import free_ports
 from tests.support.processes.node import NodeFailedError, NodeProcess
 
-WAIT_S: Final = 120.0  # a machine that others keep busy does what a quiet one does in a second
-_ASK_S: Final = 2.0  # a node that is stopped does not respond
+WAIT_S: Final = 120.0  # long enough for a busy machine; an idle one needs about a second
+_ASK_S: Final = 2.0  # the timeout of a status request, which a paused node never answers
 _PAUSE_S: Final = 0.01
 _PAUSE_MAX_S: Final = 0.1
 
@@ -31,20 +31,21 @@ def until(condition: Callable[[], bool], what: str) -> None:
     """Poll until a condition holds. Use this only if there is no event to wait for.
 
     Raises:
-        AssertionError: it did not become so; ``what`` says what was waited for.
+        AssertionError: the wait timed out. The message includes ``what``.
     """
     began_s = time.monotonic()
     while not condition():
         waited_s = time.monotonic() - began_s
         assert waited_s < WAIT_S, f"waited in vain until {what}"
-        time.sleep(min(_PAUSE_S + waited_s / 10, _PAUSE_MAX_S))  # to ask takes work of the nodes
+        # Back off, because each poll costs the nodes CPU time.
+        time.sleep(min(_PAUSE_S + waited_s / 10, _PAUSE_MAX_S))
 
 
 class ClusterProcess:
-    """Nodes n1, n2, … by name; one of them is a standalone node. ``flags`` go to each of them."""
+    """The nodes n1, n2, …, each started with ``flags``. With a ``count`` of 1, the node is standalone."""
 
     form_a_cluster = True
-    token = ""  # for ``page``, if the nodes have tokens
+    token = ""  # the bearer token that ``page`` sends, if the nodes require one
 
     def __init__(
         self,
@@ -93,7 +94,8 @@ class ClusterProcess:
     def refusal_of(self, id_: str) -> str:
         """Start a node that the others must refuse, wait until it has failed, and return its logs.
 
-        If they are slow to respond, the node is ready first: it waits only a few seconds for a leader.
+        If the others are slow to respond, the node may report readiness before it fails, because it waits only a few
+        seconds for a leader.
         """
         node = self.nodes[id_]
         try:
@@ -111,12 +113,12 @@ class ClusterProcess:
         return self._make(id_, "--join", addresses, *flags).start()
 
     def rejoin(self, id_: str, through: tuple[str, int]) -> None:
-        """Have a node ask to join at its next start, with the directory that it has."""
+        """Make a node join through this peer address at its next start, with its existing data directory."""
         node = self.nodes[id_]
         self.nodes[id_] = NodeProcess(node.data_dir, "--join", f"{through[0]}:{through[1]}")
 
     def kill(self, *ids: str) -> None:
-        """End nodes at once, all of them if none is named."""
+        """Kill these nodes with SIGKILL, or all nodes if none is named."""
         nodes = [self.nodes[id_] for id_ in ids or self.nodes]
         for node in nodes:
             with suppress(ProcessLookupError, AssertionError):
@@ -126,22 +128,22 @@ class ClusterProcess:
         self._stopped.difference_update(ids or self.nodes)
 
     def pause(self, *ids: str) -> None:
-        """Stop nodes as SIGSTOP does: their connections live, and nothing comes."""
+        """Pause nodes with SIGSTOP. Their connections stay open, but they do not respond."""
         for id_ in ids:
             self._stopped.add(id_)
             self.nodes[id_].signal(signal.SIGSTOP)
 
     def resume(self, *ids: str) -> None:
-        """Let stopped nodes continue."""
+        """Resume paused nodes with SIGCONT."""
         for id_ in ids:
             self.nodes[id_].signal(signal.SIGCONT)
             self._stopped.discard(id_)
 
     def page(self, id_: str, path: str) -> str:
-        """What a node answers to a GET.
+        """Send a GET request to a node, and return the response body.
 
         Raises:
-            OSError: it does not respond in time, or with an error.
+            OSError: the request timed out or failed.
         """
         host, port = self.nodes[id_].http
         headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
@@ -151,7 +153,7 @@ class ClusterProcess:
             return text
 
     def status(self, id_: str) -> dict[str, Any]:
-        """What a node says of the cluster; nothing if it does not respond."""
+        """Return a node's ``/v1/cluster`` document, or an empty dict if the request fails."""
         try:
             document: dict[str, Any] = json.loads(self.page(id_, "/v1/cluster"))
         except (OSError, ValueError):
@@ -159,7 +161,7 @@ class ClusterProcess:
         return document
 
     def answer_of(self, id_: str) -> dict[str, Any]:
-        """Wait until a node has time to say what it knows of the cluster."""
+        """Return a node's ``/v1/cluster`` document, retrying until the node responds."""
         document: dict[str, Any] = {}
 
         def has_answered() -> bool:
@@ -196,7 +198,7 @@ class ClusterProcess:
         return {member["id"]: member["role"] for member in members}
 
     def text_url(self, *ids: str) -> str:
-        """The client's address of these nodes, in this order; of all if none is named."""
+        """Return a client URL that lists these nodes in this order, or all nodes if none is named."""
         nodes = [self.nodes[id_] for id_ in ids or self.nodes]
         return "raftq://" + ",".join(node.facts["text"] for node in nodes)
 

@@ -1,8 +1,7 @@
-"""What the Dockerfile, the compose file and the one for Kubernetes say, read and carried out without an engine.
+"""Parse the Dockerfile, the compose file and the Kubernetes manifest, and emulate them without a container engine.
 
-Paths of a container become paths below a folder of its own, names of services become addresses of loopback,
-and all users are this user. Everything else, commands, flags and variables, is taken as it is written;
-what cannot be carried out is an error, not left out.
+Each container's paths are mapped into a folder, service names become loopback addresses, and everything runs as the
+current user. Commands, flags and variables are otherwise used unchanged. A path that cannot be mapped is an error.
 """
 
 import json
@@ -24,8 +23,9 @@ from tests.support.processes.node import REPOSITORY
 DOCKERFILE: Final = REPOSITORY / "Dockerfile"
 COMPOSE_FILE: Final = REPOSITORY / "docker-compose.cluster.yml"
 KUBERNETES_FILE: Final = REPOSITORY / "deploy" / "kubernetes.yml"
-BUILD_S: Final = 400.0  # a virtual environment is filled from the package index
-# Heads of paths that belong to a container; any other absolute path in a command is an error.
+BUILD_S: Final = 400.0  # long enough to install a virtual environment from the package index
+# Paths below _OWN_PATHS are mapped into the sandbox, and those below _HOST_PATHS stay unchanged. Any other absolute
+# path in a command is an error.
 _OWN_PATHS: Final = ("/opt", "/src", "/data", "/var/lib/raftq", "/secrets", "/node", "/deploy")
 _HOST_PATHS: Final = ("/usr/local/bin", "/usr/bin", "/bin")
 _PATH: Final = re.compile(r"(?<![\w./-])/[A-Za-z][\w./-]*")
@@ -40,7 +40,7 @@ class Instruction(NamedTuple):
 
 
 class Dockerfile:
-    """The stages of the Dockerfile, and what a container of the last one starts with."""
+    """The parsed stages of the Dockerfile, and the runtime settings of the final image."""
 
     def __init__(self) -> None:
         self.stages: list[list[Instruction]] = []
@@ -58,24 +58,24 @@ class Dockerfile:
                 self.stages[-1].append(instruction)
 
     def said(self, word: str) -> str:
-        """The value of an instruction that the last stage has once."""
+        """Return the arguments of an instruction, such as ``USER``, that occurs exactly once in the last stage."""
         (value,) = [one.value for one in self.stages[-1] if one.word == word]
         return value
 
     @property
     def env(self) -> dict[str, str]:
-        """The variables of a container."""
+        """The image's environment variables."""
         pairs = (pair.partition("=") for pair in shlex.split(self.said("ENV")))
         return {name: value for name, _, value in pairs}
 
     @property
     def entrypoint(self) -> list[str]:
-        """What a container runs."""
+        """The image's entrypoint command."""
         return list(json.loads(self.said("ENTRYPOINT")))
 
     @property
     def healthcheck(self) -> list[str]:
-        """The command that tells how a container is."""
+        """The image's health check command."""
         return list(json.loads(self.said("HEALTHCHECK").partition("CMD")[2]))
 
 
@@ -84,15 +84,18 @@ class Sandbox:
 
     def __init__(self, root: Path, addresses: Mapping[str, str] | None = None) -> None:
         self.root = root
-        self._addresses = dict(addresses or {})  # of services, by their names
+        self._addresses = dict(addresses or {})  # loopback addresses, by service name
 
     def path(self, inside: str) -> Path:
-        """Where a path of the container is."""
+        """Return the host path for a path inside the container."""
         assert inside.startswith("/"), inside
         return self.root / inside.lstrip("/")
 
     def text(self, said: str, own_name: str = "") -> str:
-        """Translate a word or a command. ``own_name`` is the service that says it."""
+        """Rewrite the container paths and service names in a string, for use on the host.
+
+        0.0.0.0 becomes the address of the service ``own_name``.
+        """
         said = _PATH.sub(lambda found: self._path(found[0]), said)
         for name, address in self._addresses.items():
             said = re.sub(rf"(?<![\w.-]){name}(?=:\d)", address, said)
@@ -106,7 +109,7 @@ class Sandbox:
 
 
 def build(dockerfile: Dockerfile, sandbox: Sandbox) -> None:
-    """Carry out the Dockerfile. All stages have one root, so that paths stay what they are."""
+    """Execute the Dockerfile in a sandbox. All stages share its root, so absolute paths stay valid between them."""
     folder = sandbox.root
     for stage in dockerfile.stages:
         for word, value in stage:
@@ -133,12 +136,12 @@ def _copy(value: str, folder: Path, sandbox: Sandbox) -> None:
 
 
 def _run(command: str, folder: Path) -> None:
-    python = str(Path(sys.executable).parent)  # where "python" of the base image is, here
+    python = str(Path(sys.executable).parent)  # this Python replaces that of the base image
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     subprocess.run(
         ["sh", "-euc", command],
         cwd=folder,
-        # Of what pip compiles, a node imports a tenth, and compiles that itself.
+        # Skip pip's bytecode compilation to save time: a node imports only a tenth of the installed modules.
         env={**env, "PIP_COMPILE": "0", "PATH": f"{python}:/usr/local/bin:/usr/bin:/bin"},
         stdin=subprocess.DEVNULL,
         timeout=BUILD_S,
@@ -147,7 +150,7 @@ def _run(command: str, folder: Path) -> None:
 
 
 class Container:
-    """One service of the compose file as a process would see it."""
+    """The command, environment and file system with which a container runs as a local process."""
 
     def __init__(self, name: str, service: Mapping[str, Any], sandbox: Sandbox) -> None:
         self.name = name
@@ -155,12 +158,12 @@ class Container:
         self._service = service
 
     def command(self, entrypoint: Sequence[str]) -> list[str]:
-        """What it runs; ``entrypoint`` is its image's."""
+        """Return the container's command line. ``entrypoint`` is the image's, which the service may override."""
         words = [*self._service.get("entrypoint", entrypoint), *self._service.get("command", ())]
         return [self.sandbox.text(str(word), self.name) for word in words]
 
     def environment(self, image_env: Mapping[str, str]) -> dict[str, str]:
-        """Its variables, with programs from this environment."""
+        """Return the container's environment variables, with this virtual environment first on ``PATH``."""
         programs = str(Path(sys.executable).parent)
         given = {**image_env, **self._service.get("environment", {})}
         own = {name: self.sandbox.text(str(said), self.name) for name, said in given.items()}
@@ -198,9 +201,9 @@ class Compose:
 
 
 class StatefulSet:
-    """The pods of the file for Kubernetes, with their volumes and secrets as folders below ``root``.
+    """The pods of the Kubernetes manifest, with their volumes and secrets as folders below ``root``.
 
-    ``addresses`` has one for each pod, by its name in the headless service: ``raftq-0.raftq-nodes``.
+    ``addresses`` maps each pod's name in the headless service, such as ``raftq-0.raftq-nodes``, to its address.
     """
 
     def __init__(self, root: Path, addresses: Mapping[str, str]) -> None:
@@ -241,7 +244,7 @@ class StatefulSet:
         return Container(name, {"environment": self._environment(name)}, sandbox)
 
     def _environment(self, pod: str) -> dict[str, str]:
-        """The variables in their order: each may name earlier ones, as ``$(NAME)``."""
+        """Return a pod's environment variables, with each ``$(NAME)`` expanded from an earlier variable."""
         known: dict[str, str] = {}
         for one in self.container["env"]:
             if "valueFrom" in one:

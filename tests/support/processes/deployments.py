@@ -20,7 +20,7 @@ Opened = Callable[[Path], AbstractContextManager[ClusterProcess]]
 
 
 class _Beside(ClusterProcess):
-    """Nodes that need not know each other."""
+    """Nodes that start without ``--initial-cluster``, because they share a PostgreSQL database."""
 
     form_a_cluster = False
 

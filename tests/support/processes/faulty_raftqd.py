@@ -1,6 +1,6 @@
-"""A program: ``raftqd`` with a bug, for tests that must see it found. No flag of the product does this.
+"""Run ``raftqd`` with an injected bug, for tests that check that the bug is detected.
 
-From the first task in the queue ``/odd`` on, it takes no notice of deletes.
+Once the queue ``/odd`` exists, the node acknowledges modifications that delete tasks, but does not apply them.
 """
 
 from raftq_cluster.__main__ import main
@@ -19,5 +19,5 @@ def _modify_but_not_delete(state: State, operation: op.Modify) -> Outcome:
 
 
 if __name__ == "__main__":
-    Machine.handlers[op.MODIFY] = _modify_but_not_delete  # that is the bug
+    Machine.handlers[op.MODIFY] = _modify_but_not_delete  # inject the bug
     main()

@@ -1,4 +1,4 @@
-"""A child process that serves HTTP and the text protocol with hardly a file descriptor to spare.
+"""A child process that serves HTTP and the text protocol with only SPARE free file descriptors.
 
     python -m tests.support.processes.few_descriptors LOOP SPARE
 

@@ -1,10 +1,10 @@
-"""Child processes that begin with the modules of raftq imported: what takes a node a second takes these a tenth.
+"""A fork server that has raftq's modules preloaded, so that a node starts in 0.1 s instead of 1 s.
 
     with ForkedProcess([sys.executable, "-m", "raftq_cluster", *flags], env=env, cwd=folder) as child: ...
 
-One Python for each test process imports them and forks for each child. The child is the test's own, like that of
-any ``Popen``. It has the hash seed of its siblings. Variables that Python reads when it starts, ``PYTHONPATH`` say, come
-too late: who needs them starts a process as usual.
+Each test process has one fork server. The test process adopts each forked child, so it can wait for it as with any
+``Popen``. All children have the same hash seed. Variables that Python reads at startup, such as ``PYTHONPATH``, have no
+effect on them: use ``subprocess.Popen`` if you need those.
 """
 
 import atexit
@@ -38,7 +38,7 @@ MODULES: Final = (
     "raftq_cluster.servers.text.server",
     "uvloop",
 )
-_MAX_BYTES: Final = 1 << 17  # of a command with its environment
+_MAX_BYTES: Final = 1 << 17  # the maximum size of a command with its environment
 _PID_BYTES: Final = 4
 PR_SET_CHILD_SUBREAPER: Final = 36
 
@@ -47,7 +47,7 @@ class ForkedProcess(subprocess.Popen[Any]):
     """A ``Popen`` of ``[python, "-m", module, *arguments]``."""
 
     def _execute_child(self, args: Sequence[str], *rest: Any) -> None:
-        """Do what ``Popen`` leaves to this method: have a child, and close its ends of the pipes."""
+        """Override the method in which ``Popen`` starts the child and closes the child's ends of the pipes."""
         folder, environment = rest[4:6]
         # The pipes for stdin, stdout and stderr, each with the end to read from and the end to write to.
         pipes = rest[9:15]
@@ -62,7 +62,7 @@ class ForkedProcess(subprocess.Popen[Any]):
 
 
 class _Parent:
-    """The Python that forks."""
+    """The fork server: a Python process that has imported ``MODULES``, and forks on request."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -76,9 +76,9 @@ class _Parent:
         atexit.register(self.close)
 
     def fork(self, command: bytes, standard: list[int]) -> int:
-        """Start a child with these standard files; return its process id."""
-        # Adopt the child when its parent ends, or ``Popen`` could not wait for it, and would report the exit code 0.
-        # This is repeated for each child, because a test may have switched it off.
+        """Start a child with these descriptors as its stdin, stdout and stderr. Return its pid."""
+        # Become a subreaper, so that this process adopts the child. Otherwise ``Popen`` cannot wait for it, and reports
+        # the exit code 0. The flag is set for each child, because a test may have cleared it.
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         with self._lock:
             socket.send_fds(self._requests, [command], standard)
@@ -97,7 +97,7 @@ def _parent() -> _Parent:
 
 
 def _serve(requests: socket.socket) -> list[Any]:
-    """Fork for each request; returns in children alone, with what they are to be."""
+    """Double-fork for each request. Only the child returns, with its module, arguments, directory and environment."""
     while True:
         data, standard, _, _ = socket.recv_fds(requests, _MAX_BYTES, 3)
         if not data:
@@ -110,7 +110,7 @@ def _serve(requests: socket.socket) -> list[Any]:
             if pid:
                 os.write(write_end, pid.to_bytes(_PID_BYTES, "little"))
                 os._exit(0)
-            while os.getppid() == between:  # until it has the parent that it will keep
+            while os.getppid() == between:  # wait until the test process has adopted this child
                 os.sched_yield()
             for number, file in enumerate(standard):
                 os.dup2(file, number)
@@ -130,7 +130,7 @@ def _close(*files: int) -> None:
 def _main() -> None:
     for name in MODULES:
         import_module(name)
-    gc.freeze()  # children need not look at what is there
+    gc.freeze()  # keep the children's garbage collector from scanning the preloaded objects
     program, *arguments, folder, environment = _serve(socket.socket(fileno=int(sys.argv[1])))
     os.chdir(folder)
     os.environ.clear()

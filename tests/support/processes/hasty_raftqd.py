@@ -1,4 +1,4 @@
-"""``raftqd`` with small files and short intervals, so that kilobytes and seconds show what takes megabytes and minutes.
+"""Run ``raftqd`` with small files and short intervals, so that short tests reach snapshots, spills and purges.
 
 With the variable ``POISONED``, it also has the bug of ``poisoned_raftqd``.
 """

@@ -1,8 +1,7 @@
 """Finds the Pythons of this machine that raftq supports, for tests that compare them.
 
-Looks at the one that runs, at ``python3.N`` on PATH, at pyenv's versions, and at whatever the
-variable ``RAFTQ_TEST_PYTHONS`` lists (paths of interpreters, separated as PATH is). Knows nothing of
-what they are used for: they have no third-party package.
+The candidates are the running interpreter, ``python3.N`` on PATH, pyenv's versions, and the paths in
+``RAFTQ_TEST_PYTHONS`` (separated as in PATH). Callers must not expect them to have any third-party package.
 """
 
 import os
@@ -16,7 +15,7 @@ from typing import Final, NamedTuple
 
 VARIABLE: Final = "RAFTQ_TEST_PYTHONS"
 OLDEST: Final = (3, 11)
-NEWEST_MINOR: Final = 20  # names to try on PATH
+NEWEST_MINOR: Final = 20  # search PATH for python3.N up to this N
 ANSWER_S: Final = 20.0  # an interpreter that takes longer to start is of no use to a test
 _WHO: Final = (
     "import sys; print(sys.implementation.name, *sys.version_info[:3], sys.executable, sep='\\n')"
@@ -24,7 +23,7 @@ _WHO: Final = (
 
 
 class Interpreter(NamedTuple):
-    """A CPython that starts."""
+    """A working CPython installation."""
 
     version: tuple[int, int, int]
     path: Path
@@ -57,7 +56,7 @@ def _candidates() -> Iterator[Path]:
 
 
 def _ask(candidate: Path) -> Interpreter | None:
-    """Start it and see: a name on PATH may be a shim with nothing behind it."""
+    """Run a candidate to get its version. Return None if it is unsupported, or does not start (a stale shim)."""
     try:
         answer = subprocess.run(
             [candidate, "-I", "-c", _WHO],

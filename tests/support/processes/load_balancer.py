@@ -1,10 +1,10 @@
-"""One address for several nodes, as a load balancer gives them: each connection goes to the first node that is there.
+"""A TCP load balancer for several nodes. Each connection goes to the first node that accepts it.
 
     with SharedAddress(cluster["n1"].http, cluster["n2"].http) as address:
         page.goto(f"{address.url}/ui/")
         assert address.streams == 1      # event streams that nodes are serving
 
-It runs in a thread of its own, because a test with a browser blocks the one that it runs in.
+It runs in its own thread, because browser tests block the main thread.
 """
 
 import asyncio
@@ -18,15 +18,15 @@ _STREAM: Final = b"Content-Type: text/event-stream"  # in the head of a response
 
 
 class SharedAddress:
-    """Listens on loopback while the block runs."""
+    """The load balancer. It listens on loopback inside a ``with`` block."""
 
     def __init__(self, *nodes: tuple[str, int]) -> None:
         self._nodes = nodes
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._streams: set[asyncio.StreamReader] = set()
-        self.max_streams = 0  # at the same time
-        # Ends a connection when a node writes this, in the middle of what it writes.
+        self.max_streams = 0  # the peak number of concurrent event streams
+        # If set, a connection that carries these bytes is closed just before them, which truncates the response.
         self.cut_at = b""
         self.url = ""
 

@@ -6,8 +6,8 @@
         node.start()     # the same data directory, new ports
         node.stop()      # SIGTERM, waits for the drain, returns the exit code
 
-Nothing of the caller's ``RAFTQ_…`` environment reaches the child; its logs go to a file beside the
-data directory. Processes are ended by their own id only.
+The child does not inherit the caller's ``RAFTQ_…`` variables. Its logs go to a file beside the data directory. Signals
+go only to the child's own pid.
 """
 
 import os
@@ -25,22 +25,25 @@ from tests.support.processes.forked_process import ForkedProcess
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
 STOP_S: Final = 30.0
-COMMAND_S: Final = 120.0  # for a command that ends by itself, on a busy machine
-RUN_S: Final = 500.0  # the same, for a search
-ENDING_S: Final = 20.0  # from the last word of a process to its end
+COMMAND_S: Final = 120.0  # the timeout of a short command, on a busy machine
+RUN_S: Final = 500.0  # the timeout of a long command, such as a chaos run
+ENDING_S: Final = 20.0  # how long a node that has failed to start may take to exit
 
 
 class NodeFailedError(AssertionError):
-    """The child ended, or stayed silent, before it said that it is ready. ``code`` is that of its end, if it ended by itself."""
+    """The node exited or timed out before it reported readiness.
+
+    ``code`` is its exit code, or None if it was killed.
+    """
 
     code: int | None = None
 
 
 class NodeProcess:
-    """One ``raftqd``. Ports are the system's choice unless a flag says otherwise.
+    """One ``raftqd`` process. It listens on ephemeral ports, unless ``flags`` set others.
 
-    ``program`` is the module that is run: ``raftqd`` itself, or one with an injected bug. ``before`` is a
-    command that becomes the node, in another namespace say: it must not stay its parent.
+    ``program`` is the module to run: ``raftqd`` itself, or a variant with an injected bug. ``before`` is a wrapper
+    command, for example to enter a namespace. The wrapper must exec the node, so that signals reach it.
     """
 
     def __init__(
@@ -55,15 +58,16 @@ class NodeProcess:
         self._program = program
         self._before = tuple(before)
         self.log_path = data_dir.with_name(data_dir.name + ".log")
-        self.facts: dict[str, str] = {}  # of the ready line: node, http, text, role, data
+        # The fields of the line that the node prints when it is ready: node, http, text, role, data.
+        self.facts: dict[str, str] = {}
         self._flags = flags
         self.run_with(env)
         self._child: subprocess.Popen[bytes] | None = None
 
     def run_with(self, env: Mapping[str, str] | None) -> None:
-        """Add these variables to the environment from the next start on. ``PYTHONPATH`` chooses other sources."""
+        """Set extra environment variables for later starts. ``PYTHONPATH`` can select another version of raftq."""
         self._env = child_environment(env)
-        # Nodes in one folder share a cluster secret there, unless pytest has a place for it.
+        # Nodes share their cluster secret through XDG_CONFIG_HOME. Use their parent folder, unless the variable is set.
         self._env.setdefault("XDG_CONFIG_HOME", str(self.data_dir.parent))
         self._start = subprocess.Popen if self._before else _start_with(env)
 
@@ -71,7 +75,7 @@ class NodeProcess:
         """Start the node and wait until it is ready.
 
         Raises:
-            NodeFailedError: it ended first, or was not ready in time; its logs are in the message.
+            NodeFailedError: the node exited or timed out before it was ready. The message includes its logs.
         """
         command = [
             *self._before, sys.executable, "-m", self._program, "--data-dir", str(self.data_dir),
@@ -144,7 +148,7 @@ class NodeProcess:
         return self.wait()
 
     def kill(self) -> None:
-        """End the node at once, as a power cut would. Does nothing if it has ended."""
+        """Kill the node with SIGKILL, unless it has already exited."""
         if self._child is not None:
             if self._child.poll() is None:
                 self._child.kill()
@@ -188,17 +192,18 @@ def run_module(
     return subprocess.CompletedProcess(command, child.returncode, out, err)
 
 
-run_raftqd: Final = partial(run_module, "raftq_cluster")  # a refusal, ``--help``, ``config show``
+# For invocations that exit by themselves, such as ``--help`` or ``config show``.
+run_raftqd: Final = partial(run_module, "raftq_cluster")
 run_raftq: Final = partial(run_module, "raftq.cli")
 
 
 def _start_with(env: Mapping[str, str] | None) -> type[subprocess.Popen[Any]]:
-    """Choose the quick way to start a Python, unless the child is to import other modules."""
+    """Return the faster ``ForkedProcess``, or ``Popen`` if ``env`` sets ``PYTHONPATH``, which a fork ignores."""
     return subprocess.Popen if "PYTHONPATH" in (env or {}) else ForkedProcess
 
 
 def child_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Return the environment of a child: the caller's, less ``RAFTQ_…``, with both source roots."""
+    """Return this process's environment without ``RAFTQ_…`` variables, and with the sources on ``PYTHONPATH``."""
     env = without_settings()
     roots = [str(REPOSITORY / "client"), str(REPOSITORY / "cluster"), str(REPOSITORY)]
     if inherited := env.get("PYTHONPATH"):

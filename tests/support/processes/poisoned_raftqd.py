@@ -1,6 +1,6 @@
-"""Bugs that make the state machine raise. As a program: ``raftqd`` with the first of them.
+"""Inject bugs that make the state machine raise an exception.
 
-Each function takes a ``pytest.MonkeyPatch``.
+Run as a program, this module starts ``raftqd`` with the bug of ``raise_on_poison_tasks``.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,10 @@ from raftq_cluster.core.state import State
 def raise_on_poison_tasks(
     patch: pytest.MonkeyPatch, where: Callable[[State], bool] = lambda _state: True
 ) -> None:
-    """Raise after inserting a task into ``/poison``, so that the state is half changed. ``where`` selects the nodes."""
+    """Make the state machine raise after it inserts a task into ``/poison``, which leaves an entry half applied.
+
+    ``where`` selects the affected nodes by their state.
+    """
 
     def with_bug(handler: Any) -> Any:
         def run(state: State, operation: Any) -> Any:

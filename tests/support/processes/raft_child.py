@@ -1,9 +1,9 @@
-"""A child process that runs a RaftBackend on a real disk and says on stdout what it was told.
+"""A child process that runs a RaftBackend on a real disk, and prints each acknowledged write.
 
     python -m tests.support.processes.raft_child DIRECTORY FIRST
 
-Lines: ``ready``; ``put ID`` and ``drop ID`` once acknowledged; ``dropping ID`` before a deletion is asked
-for. Each line is written whole. The parent kills it.
+It prints ``ready`` after its start, ``put ID`` and ``drop ID`` after an acknowledged insert or delete, and ``dropping
+ID`` before it submits a delete. Each line is written atomically. The process runs until its parent kills it.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from tests.support.virtual.raft_operations import drop, put
 
 IN_FLIGHT: Final = 20
 VALUE: Final = bytes(200)
-# Small, so that snapshots are always being taken and the log is always being cut.
+# The limits are small, so that the node takes snapshots and compacts its log continuously.
 BOUNDS: Final = CompactionLimits(min_bytes_between=100_000, entries_kept=10)
 
 
@@ -30,7 +30,7 @@ def say(line: str) -> None:
 
 
 def modified(told: Sequence[Outcome]) -> Modified:
-    """Return the one outcome. Any other ends the process: nobody would hear of an exception."""
+    """Return the only outcome. Exit if it is a failure, because an exception in a callback would go unnoticed."""
     (outcome,) = told
     if not isinstance(outcome, Modified):
         sys.stderr.write(f"{outcome}\n")
@@ -39,7 +39,7 @@ def modified(told: Sequence[Outcome]) -> Modified:
 
 
 class Work:
-    """Keeps some chains going: insert a task, and delete every second one."""
+    """Inserts tasks, and deletes every second one. Each acknowledgement triggers the next request."""
 
     def __init__(self, backend: RaftBackend, first: int) -> None:
         self._backend = backend

@@ -42,7 +42,7 @@ class SecuredNode:
         self.process.kill()
 
     def certify(self) -> None:
-        """Make the certificates of the node and of a client, again."""
+        """Create or renew the certificates of the node and of a client."""
         run_raftq("cert", "dev", "--out", str(self.certs), "n1", cwd=self.folder).check_returncode()
 
     def grant(self, name: str, *permissions: str) -> str:
@@ -60,7 +60,7 @@ class SecuredNode:
         aside.replace(self.tokens)
 
     def credentials(self, name: str = "", *, certified: bool = False) -> raftq.Credentials:
-        """What a client needs to be ``name``; "": nobody."""
+        """Return credentials with the token ``name``, if any. ``certified`` adds a client certificate."""
         own = ("client.pem", "client.key") if certified else ("", "")
         cert, key = (str(self.certs / file) if file else "" for file in own)
         return raftq.Credentials(
@@ -69,10 +69,10 @@ class SecuredNode:
 
     @property
     def url(self) -> str:
-        """Of the text port."""
+        """The URL of the text protocol's port."""
         return f"raftqs://{self.process.facts['text']}"
 
     @property
     def http_url(self) -> str:
-        """Of the HTTP port."""
+        """The URL of the HTTP port."""
         return f"https://{self.process.facts['http']}"

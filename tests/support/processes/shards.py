@@ -1,4 +1,7 @@
-"""A real ``raftqd`` for clients to ask. In a long run, the tests that use it run again with the queues in another shard."""
+"""A ``raftqd`` process for client tests.
+
+With ``HYPOTHESIS_PROFILE=long``, the tests run a second time, with their queues in another shard.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,7 +19,7 @@ PLACES: Final = bounded([RAFT], [RAFT, ELSEWHERE])
 
 @contextmanager
 def asked_process(folder: Path, place: str) -> Iterator[NodeProcess]:
-    """Start the node that clients ask. For ``ELSEWHERE``, a second node keeps all queues."""
+    """Start the node that clients connect to. With ``ELSEWHERE``, a node of a second shard stores all queues."""
     if place != ELSEWHERE:
         with NodeProcess(folder / "data") as node:
             yield node

@@ -1,8 +1,8 @@
-"""A client that works on a cluster all the time, and remembers every request that failed.
+"""A background client that keeps a cluster under load, and records every failed request.
 
 with SteadyLoad(cluster.text_url()) as load:
     ...
-    load.more(100)        # wait until so many cycles more are done
+    load.more(100)        # wait for 100 more cycles
 assert load.failures == []
 """
 
@@ -14,11 +14,11 @@ import raftq
 QUEUE: Final = "/load"
 _CALL_S: Final = 60.0
 _MORE_S: Final = 120.0
-_PAUSE_S: Final = 0.005  # between two cycles: what the test does needs the processor, too
+_PAUSE_S: Final = 0.005  # the pause between cycles, which leaves CPU time for the test
 
 
 class SteadyLoad:
-    """Puts a task in, claims one, and deletes it, repeatedly, with retries as every client has them."""
+    """Repeats a cycle of insert, claim and delete in a thread, with the client's default retries."""
 
     def __init__(self, url: str) -> None:
         self.failures: list[str] = []
@@ -29,7 +29,7 @@ class SteadyLoad:
         self._thread = threading.Thread(target=self._run, name="steady load")
 
     def more(self, cycles: int) -> None:
-        """Wait until so many more cycles are done."""
+        """Wait until this many more cycles have completed, or a request has failed."""
         with self._done:
             wanted = self.cycles + cycles
             assert self._done.wait_for(

@@ -1,12 +1,12 @@
-"""What system calls say of syncs: strace on running nodes, and a checker of its lines.
+"""Trace running nodes with strace, and check that a majority syncs each insert before it is acknowledged.
 
     with traced({"n1": pid, ...}, folder) as traces:
         ...
     unsynced(read_traces(traces), ids, majority=2)
 
-A sync is an ``fdatasync`` or ``fsync``, or the kernel's own: ``io_submit`` with ``FDSYNC``, done when ``io_getevents`` has
-given its result. It covers what was written to that file before it began. Does not know what is in a file: a
-task is found by its id, in what is written to the journal as well as in the response to the client.
+A sync is an ``fdatasync``, an ``fsync``, or an asynchronous ``io_submit`` with ``FDSYNC``, which completes when
+``io_getevents`` returns its result. A sync covers the writes to its file that finished before it began. The checker
+parses no format: it searches the WAL writes and the responses for a task's id.
 """
 
 import re
@@ -22,9 +22,10 @@ from tests.support import requirements
 _CALLS: Final = (
     "pwrite64,pwritev,pwritev2,write,writev,sendto,sendmsg,fsync,fdatasync,io_submit,io_getevents"
 )
-_SHOWN_BYTES: Final = 65_536  # of each buffer: an id must not be cut off
+# How much of each buffer strace prints; enough not to cut off a task id.
+_SHOWN_BYTES: Final = 65_536
 _END_S: Final = 30.0
-# pid, time, the rest: a whole call, its beginning, or its end.
+# A line of strace has a pid, a timestamp, and a call, which may be only its "unfinished" or "resumed" part.
 _LINE: Final = re.compile(r"(?P<pid>\d+) +(?P<at>[\d.]+) (?P<call>.*)")
 _TOOK: Final = re.compile(r"= (?P<result>-?\d+).*?(?:<(?P<took>[\d.]+)>)?$")
 _RESUMED: Final = re.compile(r"<\.\.\. (?P<name>\w+) resumed>")
@@ -35,7 +36,7 @@ _RESULTS: Final = re.compile(r"res=(?P<result>-?\d+)")
 
 @dataclass(slots=True)
 class Call:
-    """One system call. Seconds since the epoch; ``text`` is all of it as strace writes it."""
+    """One system call. ``text`` is strace's output for it, and the times are in seconds since the epoch."""
 
     text: str
     began_s: float
@@ -43,14 +44,14 @@ class Call:
 
     @property
     def path(self) -> str:
-        """The file, "" if it is none."""
+        """The path of the call's file descriptor, or "" if it has none, as for a socket."""
         found = _FILE.match(self.text)
         return found["path"] if found else ""
 
 
 @dataclass(slots=True)
 class Trace:
-    """What one node did."""
+    """The WAL writes, responses and syncs of one node."""
 
     writes: list[Call] = field(default_factory=list)  # to the journal
     replies: list[Call] = field(default_factory=list)  # to sockets
@@ -59,7 +60,7 @@ class Trace:
 
 @contextmanager
 def traced(pids: Mapping[str, int], folder: Path) -> Iterator[dict[str, Path]]:
-    """Trace running processes by name; returns the files that are complete at the end."""
+    """Attach strace to these processes. Yield the output files by node name; they are complete after the block."""
     files = {name: folder / f"{name}.strace" for name in pids}
     tracers = [_attach(pid, files[name]) for name, pid in pids.items()]
     try:
@@ -91,9 +92,9 @@ def _attach(pid: int, file: Path) -> "subprocess.Popen[str]":
 
 
 def read_trace(lines: Sequence[str]) -> Trace:
-    """Understand the lines of one node."""
+    """Parse the strace output of one node."""
     trace = Trace()
-    submitted: list[tuple[str, float]] = []  # syncs in the kernel, first in first out
+    submitted: list[tuple[str, float]] = []  # pending asynchronous syncs, oldest first
     for call in _calls(lines):
         name = call.text.partition("(")[0]
         if name in {"fsync", "fdatasync"}:
@@ -117,7 +118,7 @@ def read_trace(lines: Sequence[str]) -> Trace:
 
 
 def _calls(lines: Sequence[str]) -> Iterator[Call]:
-    """Calls that succeeded, in the order of their ends."""
+    """Yield the successful calls, in order of completion."""
     begun: dict[str, tuple[str, float]] = {}
     for line in lines:
         found = _LINE.match(line)
@@ -138,7 +139,7 @@ def _calls(lines: Sequence[str]) -> Iterator[Call]:
 
 
 def unsynced(traces: Mapping[str, Trace], ids: Sequence[str], majority: int) -> list[str]:
-    """A sentence for each of these tasks whose insert was acknowledged with too few syncs before."""
+    """Return a message for each of these tasks whose insert was acknowledged before a majority had synced it."""
     found = []
     for id_ in ids:
         replied_s = [

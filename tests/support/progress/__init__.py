@@ -1,4 +1,5 @@
-"""Workloads that ask whether every job gets its turn.
+"""Workloads that check the order of claims for fairness and starvation.
 
-They see only operations and their outcomes. The swarm's model repeats the scheduler's rule, so it cannot find a bad one.
+They observe only operations and their outcomes. The model in ``tests/swarm`` implements the same rule as the scheduler,
+so it cannot show that the rule itself is unfair.
 """

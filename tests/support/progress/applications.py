@@ -15,7 +15,7 @@ from tests.support.progress.store import HOUR_MS
 from tests.support.state_machine.task_table import LEASE_MS
 
 MINUTE_MS: Final = 60_000
-RUNS: Final = 800  # an application lasts for about this many
+RUNS: Final = 800  # the approximate number of job runs in one application
 RATE_INTERVALS_MS: Final = {"20/m": 3_000, "5/s": 200, None: 0}
 BATCH_WAIT_MS: Final = 5_000
 HOT_KEY_INTERVAL_MS: Final = 2_000  # shorter than the wait of a batch
@@ -33,22 +33,23 @@ class Function:
     settings: dict[str, Any]
     is_sequential: bool
     groups: int
-    backlogs: float  # a group gets all its jobs at once
-    load: float  # the arrivals of the other groups, as a multiple of what they can finish
+    backlogs: float  # the probability that a group gets all its jobs at once
+    load: float  # the arrival rate of the groups without a backlog, relative to their capacity
     run_ms: int
     slow_ms: int
     slow_runs: float
-    slow_groups: float  # all runs of a group are slow
-    crashing_groups: float  # all leases of a group expire
+    slow_groups: float  # the probability that all runs of a group are slow
+    crashing_groups: float  # the probability that all leases of a group expire
     retries: float
-    requeues: float  # a run ends in the dead-letter queue, from where an operator requeues the job
-    snoozes: float  # a run snoozes its group
-    delay_ms: int  # of a retry, requeue, snooze or sleep
+    # The probability that a run is dead-lettered, and later requeued by an operator.
+    requeues: float
+    snoozes: float  # the probability that a run snoozes its group
+    delay_ms: int  # the delay of a retry, requeue, snooze or sleep
     sleeps: tuple[int, ...]  # each workflow draws its number of sleeps from these
-    pollers: int  # jobs of the first group that sleep again and again
+    pollers: int  # the number of jobs in the first group that run and sleep forever
     quota: int  # runs per minute, beyond which a job snoozes the function; 0 for no quota
-    chains: float  # a job has the previous one of its group as ``after``
-    replacements: float  # a job replaces a waiting one of its group
+    chains: float  # the probability that a job depends on the previous job of its group
+    replacements: float  # the probability that a job replaces a waiting job of its group
 
 
 class Arrival(NamedTuple):
@@ -98,7 +99,7 @@ def _draw_function(random: Random, queue: str) -> Function:
     kind = pick(("job", "job", "job", "workflow", "workflow", "batch"))
     is_sequential = random.random() < 0.2
     is_batch = kind == "batch"
-    # In a strict group, each replacement restarts the wait of a batch.
+    # Sequential batch jobs are never replaced, because there each replacement restarts the wait for a full batch.
     may_replace = kind == "job" or (is_batch and not is_sequential)
     return Function(
         queue=queue,

@@ -1,4 +1,4 @@
-"""Random clients of one queue, who check each claim against what they have done and seen."""
+"""Run random client operations on one queue, and check the order of claims against the clients' own history."""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
@@ -25,7 +25,7 @@ from tests.support.state_machine.task_table import (
 STEPS: Final = 120
 SHORT_LEASE_MS: Final = 300
 LONG_LEASE_MS: Final = 1_000 * HOUR_MS
-REFILL_MS: Final = 200  # after this long without a start, no rate keeps a job waiting
+REFILL_MS: Final = 200  # after this long without a start, every rate limit allows another job
 GROUPS: Final = ("", "g", "h")
 SETTINGS: Final = {
     "max_running": 3, "max_running_per_group": 2, "rate": "5/s", "rate_per_group": "5/s",
@@ -42,7 +42,7 @@ class Job:
     """What clients know about a job."""
 
     row: TaskRow
-    number: int  # decides between jobs that became ready at the same time
+    number: int  # breaks ties between jobs that became ready at the same time
     since_ms: float  # when it became ready, or will; an interruption does not change that
     due_ms: float  # the end of its delay or lease
     after: str = ""
@@ -53,9 +53,10 @@ class Job:
 class Episode:
     """A run with a random half of the features. ``violations`` has a list for each kind:
 
-    - ``overtaking``: a job has passed one of its group that is more urgent, or as urgent and ready for longer;
-    - ``head``: a job of a strict group has started before the one that had started earlier has ended;
-    - ``idle``: a claim has got nothing, although a job could run.
+    - ``overtaking``: a job started before a job of its group that has a higher priority, or the same priority and a
+      longer wait;
+    - ``head``: a job of a strict group started while an earlier job of that group had started but not ended;
+    - ``idle``: a claim returned nothing, although a job could run.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class Episode:
         return [it for it in self._jobs.values() if it.row.group == group and it.due_ms <= now_ms]
 
     def _heads(self, group: str) -> list[Job]:
-        """Return the jobs that hold back a strict group. Only batches make them more than one."""
+        """Return the started jobs that block a strictly ordered group. Only batches can start more than one."""
         jobs = self._jobs.values() if self._order == "strict" else ()
         return [job for job in jobs if job.row.group == group and job.has_started]
 
@@ -121,7 +122,7 @@ class Episode:
         return -job.row.priority * (self._order == "priority"), job.since_ms, job.number
 
     def _could_run(self, group: str) -> bool:
-        """Return whether it is certain that nothing keeps a group waiting."""
+        """Return whether a group has a ready job that no snooze, limit or rate can be blocking."""
         now_ms, held = self.store.now_ms, [job.row.group for job in self._held()]
         settings: dict[str, Any] = self._settings
         has_rate = "rate" in settings or "rate_per_group" in settings
@@ -134,7 +135,7 @@ class Episode:
         )
 
     def _check_start(self, job: Job, batch: Sequence[TaskRow]) -> None:
-        """Check a job that a claim has returned after ``batch``."""
+        """Check that it was a claimed job's turn. ``batch`` has the jobs before it in the same batch."""
         group, where = job.row.group, f"in entry {len(self.store.log)}"
         heads = [it for it in self._heads(group) if it.row not in batch]
         if heads and job not in heads:
@@ -142,7 +143,7 @@ class Episode:
         elif (first := min(heads or self._ready(group), key=self._rank)) is not job:
             self.violations["overtaking"].append(f"{job.row.id} passed {first.row.id} {where}")
 
-    # --- what they do ---------------------------------------------------------------------------
+    # --- client actions -------------------------------------------------------------------------
 
     def _one_of(self, jobs: Sequence[Job]) -> list[Job]:
         return [self._pick(jobs)] if jobs else []
@@ -173,7 +174,7 @@ class Episode:
             self._add(self._draw("groups", *GROUPS), after=after)
 
     def _replace(self) -> None:
-        """Replace a waiting job. The new one inherits its place, except in a strict group."""
+        """Replace a waiting job. The new job inherits its position in the queue, except in a strict group."""
         needed = {job.after for job in self._jobs.values()}
         jobs = [it for it in self._jobs.values() if it.key and it.row.id not in needed]
         for old in self._one_of([job for job in jobs if not job.row.claimant]):
@@ -208,12 +209,15 @@ class Episode:
             job.due_ms = self.store.now_ms + lease_ms
 
     def _edit(self) -> None:
-        """Give a job a new value and priority, which costs it none of the time that it has waited."""
+        """Change a job's value and priority. The time since which it counts as ready must not change."""
         for job in self._one_of(self._held() + self._ready(self._draw("groups", *GROUPS))):
             self._change(job, value=b"2", priority=self._draw("priorities", 0, 1))
 
     def _release(self) -> None:
-        """Retry, snooze or interrupt a job. A worker with outdated code also resets its claims."""
+        """Release a held job for a retry, a snooze or an interruption.
+
+        Sometimes also reset its claim count, as a worker with outdated code does.
+        """
         for job in self._one_of(self._held()):
             ms, failures = self._pick((0, 0, 50, 400)), self._pick((0, 1))
             options = op.ChangeOptions(
@@ -226,7 +230,7 @@ class Episode:
                 self._send_back(job)
 
     def _send_back(self, job: Job) -> None:
-        """Without a delay, the job also goes behind all that become ready in this millisecond."""
+        """Move a job to the back of its group, even behind the jobs that become ready in this millisecond."""
         if self._order != "strict":
             job.since_ms = max(job.due_ms, self.store.now_ms + 1)
 
@@ -251,7 +255,8 @@ class Episode:
         self._snoozed_until.clear()
 
     def _move(self) -> None:
-        self.store.now_ms += SHORT_LEASE_MS  # a move would extend the leases that end soon
+        # Let the short leases expire first, because a move extends leases that are about to end.
+        self.store.now_ms += SHORT_LEASE_MS
         self.store.move()
 
     def _finish(self) -> None:
@@ -271,7 +276,10 @@ class Episode:
             self._dead.append(self._jobs.pop(job.row.id))
 
     def _requeue(self) -> None:
-        """Requeue a job to the back. In a strict group it regains its place, behind the head."""
+        """Requeue a dead-lettered job at the back.
+
+        In a strict group, it regains its old position, but does not overtake a started job.
+        """
         for job in self._one_of(self._dead):
             self._dead.remove(job)
             self._change(job, queue=QUEUE, arrival=op.DELAY, attempt=0, err="")

@@ -29,7 +29,7 @@ class Load(NamedTuple):
 
 
 class Pool:
-    """Fills its free slots after each event, and counts what each load gets. A batch takes one slot."""
+    """Claims jobs for its free slots after each event, and keeps statistics per ``Load``. A batch takes one slot."""
 
     def __init__(self, seed: int, slots: int, order: str = "priority", **settings: Any) -> None:
         self.store = Store(seed, order=order, **settings)
@@ -44,7 +44,8 @@ class Pool:
         self._numbers = count()
         self._timeline = Timeline(self.store)
         if "rate" in settings or "rate_per_group" in settings:
-            self.every(250, lambda: None)  # no other event announces a rate token
+            # Wake up regularly to claim, because no event fires when a rate limit refills.
+            self.every(250, lambda: None)
 
     def add(self, load: Load, jobs: int = 1) -> None:
         ids = [f"t{next(self._numbers)}" for _ in range(jobs)]

@@ -1,4 +1,4 @@
-"""What a group of a generated application has got, and whether that is acceptable."""
+"""Per-group statistics of a simulated application, and the thresholds at which they count as unfair."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -25,12 +25,13 @@ class Report:
 
 
 def is_excessive_wait(function: Function, wait_ms: int, starts: int) -> bool:
-    """Return whether a group's wait, during which its function had ``starts``, was long both in rounds and in time.
+    """Return whether a group has waited too long, both in time and in rounds.
 
-    A round is as many starts as the function has groups. This bound is observed, not proved.
+    ``starts`` is the number of jobs that its function started meanwhile. A round is as many starts as the function has
+    groups. The bounds are empirical.
     """
     if function.kind == "workflow" and function.pollers and "max_running" in function.settings:
-        return False  # workflows that never end may fill the limit for good
+        return False  # workflows that never end may occupy all of max_running forever
     has_slow_runs = function.slow_runs or function.slow_groups
     longest_run_ms = 1.5 * (function.slow_ms if has_slow_runs else function.run_ms)
     if function.crashing_groups:
@@ -41,7 +42,7 @@ def is_excessive_wait(function: Function, wait_ms: int, starts: int) -> bool:
 
 
 def losses(old: Report, new: Report) -> list[str]:
-    """Return the fields by which a group is much worse off. The margins hide most of what chance does."""
+    """Return the fields in which ``new`` is much worse than ``old``. The margins filter out most random noise."""
     is_worse = {
         "starts": old.starts > 3 * new.starts + 15,
         "finished": old.finished > 3 * new.finished + 15,

@@ -39,7 +39,7 @@ from tests.support.state_machine.task_table import (
 Outcome = Literal["done", "sleep", "retry", "dead letter", "snooze group", "snooze queue"]
 
 SNOOZE_SCOPES: Final = {"snooze group": "group", "snooze queue": "queue"}
-REJECTED_RUN_MS: Final = 20  # a run that finds its quota used up
+REJECTED_RUN_MS: Final = 20  # the duration of a run that finds its quota used up
 
 
 class Run(NamedTuple):
@@ -60,9 +60,9 @@ class Job:
     id: str  # ids sort in the order of the enqueues
     key: str
     tenant: "Tenant"
-    random: Random  # its own, so that its runs do not depend on the order of claims
+    random: Random  # one generator per job, so that its runs do not depend on the order of claims
     polls: bool
-    sleeps: int = 0  # that are left
+    sleeps: int = 0  # the number of remaining sleeps
     ready_since_ms: int = 0
     has_run: bool = False  # since its enqueue or requeue
     has_journal: bool = False
@@ -102,7 +102,7 @@ class Tenant:
 
 
 class Simulator:
-    """Fills the free slots whenever something has happened. A batch takes one slot."""
+    """Simulates one application, and claims jobs for the free worker slots after each event. A batch takes one slot."""
 
     def __init__(self, application: Application) -> None:
         self._application = application
@@ -122,7 +122,7 @@ class Simulator:
         end_ms = store.now_ms + self._application.duration_ms
         self._set_up()
         while store.now_ms < end_ms:
-            # A claim sees all that is due in its millisecond, so the clients must have seen that too.
+            # Run all actions of this millisecond first, because a claim can return any job that is due in it.
             while self._timeline.run_next(store.now_ms + 1):
                 pass
             self._fill_slots()
@@ -145,10 +145,10 @@ class Simulator:
         if (after_ms := self._application.worker_dies_after_ms) is not None:
             self._timeline.after(after_ms, self._kill_worker)
 
-    # --- what users see -------------------------------------------------------------------------
+    # --- statistics -----------------------------------------------------------------------------
 
     def _observe(self, tenant: Tenant) -> None:
-        """Begin or end the wait of a group that has changed."""
+        """Start or stop measuring a group's wait, after its state has changed."""
         if not tenant.is_waiting(self._store.now_ms):
             self._end_wait(tenant)
         elif tenant.wait is None:
@@ -263,7 +263,8 @@ class Simulator:
             self._record_start(self._jobs[row.id])
         job = self._jobs[rows[0].id]
         group = job.tenant.group
-        # A woken workflow passes the limits of its function, so it takes no turn from those who wait for them.
+        # A woken workflow is exempt from its function's limits. Do not count its start, because it does not delay the
+        # jobs that those limits hold back.
         has_limit = "max_running" in group.function.settings or "rate" in group.function.settings
         if not (has_limit and job in job.tenant.started_workflows):
             self._starts[group.function.queue] += 1
@@ -309,7 +310,8 @@ class Simulator:
             if run.outcome == "done":
                 self._store.do(modify(deletes=[target(row)]))
                 self._record_finish(job)
-            elif run.outcome == "dead letter" and not job.dependent:  # which would be cancelled
+            # A job with a dependent is postponed instead, so that the dependent is not cancelled.
+            elif run.outcome == "dead letter" and not job.dependent:
                 self._dead_letter(job, row, run)
             else:
                 self._postpone(job, row, run)
@@ -339,13 +341,13 @@ class Simulator:
             self._hold_back(job.tenant, run.delay_ms)
 
     def _kill_worker(self) -> None:
-        """Kill a worker that has half of the runs."""
+        """Simulate the crash of a worker that is running half of the jobs."""
         for rows in self._runs[::2]:
             self._runs.remove(rows)
             self._abandon(rows)
 
     def _abandon(self, rows: Sequence[TaskRow]) -> None:
-        """Renew the leases of a run for the last time. Its slot returns when they expire."""
+        """Renew a run's leases for the last time, as if its worker then crashed. Free its slot when they expire."""
         self._store.do(renew(*map(target, rows), lease_ms=LEASE_MS))
         self._timeline.after(LEASE_MS, self._expire, rows)
 

@@ -22,7 +22,7 @@ class Entry(NamedTuple):
 
 
 class Store:
-    """Applies one operation per entry, and accepts no refusal. ``settings`` apply to all queues below ``/shop``."""
+    """Applies one operation per entry, and fails if it is refused. ``settings`` apply to all queues below ``/shop``."""
 
     def __init__(self, seed: int, **settings: Any) -> None:
         self.now_ms = START_MS
@@ -44,7 +44,7 @@ class Store:
         return outcome
 
     def next_due_ms(self) -> int | None:
-        """Return when a node would next try the claims that wait, if it has a timer."""
+        """Return the time at which a node would next retry its waiting claims, or None if no timer is set."""
         return self._machine.next_due_ms()
 
     def restore(self) -> None:
@@ -59,7 +59,7 @@ class Store:
             self.do(step)
 
     def move(self) -> None:
-        """Continue in another shard."""
+        """Move the prefix "shop" to a new state machine, as between shards, and continue with that machine."""
         self._epoch += 2
         fence = op.MovePrefix(op.MOVE_PREFIX, "fence", "shop", self._epoch, "old", "new")
         self.do(fence)

@@ -1,8 +1,9 @@
-"""EntroQ's published Python clients, each in a virtual environment that ``scripts/lib/install-entroq-clients`` makes.
+"""Run EntroQ's published Python clients, which ``scripts/lib/install-entroq-clients`` installs.
 
     python -m tests.support.protocols.entroq_clients 10000 0.15.0 0.14.0 cluster postgres
 
-has each version process so many tasks through three nodes, whose leader is killed twice, and says what was found.
+This command lets each version process 10,000 tasks on three nodes, kills the leader twice meanwhile, and prints the
+results.
 """
 
 import os
@@ -26,10 +27,10 @@ IN: Final = "/entroq/in"
 
 
 def python_of(version: str) -> Path:
-    """Return the interpreter that has this version; makes the environments if they are not there.
+    """Return the interpreter that has this version of the client. Create the virtual environments if needed.
 
     Raises:
-        AssertionError: they could not be made.
+        AssertionError: the installation failed.
     """
     folder = REPOSITORY / ".venv-entroq" / version
     if not (folder / "ready").exists():
@@ -45,7 +46,7 @@ def python_of(version: str) -> Path:
 
 
 def run_program(version: str, name: str, *arguments: str, timeout_s: float) -> str:
-    """Run a program to its end, and return what it said."""
+    """Run a program with this version of the client, and return its stdout."""
     ran = subprocess.run(
         [python_of(version), PROGRAMS / name, *arguments],
         capture_output=True, text=True, timeout=timeout_s, check=False,
@@ -55,17 +56,17 @@ def run_program(version: str, name: str, *arguments: str, timeout_s: float) -> s
 
 
 class Found(NamedTuple):
-    """What became of the tasks."""
+    """The counts of unprocessed tasks, results and leader kills after a run, and its duration."""
 
     left: int
     results: int
-    values: int  # different ones among the results
+    values: int  # the number of distinct results
     kills: int
     seconds: float
 
 
 def process(version: str, tasks: int, cluster: ClusterProcess, folder: Path) -> Found:
-    """Have tasks processed through three nodes; kill the leader at a third and at two thirds."""
+    """Process tasks with EntroQ's client. Kill the leader after one third of them, and again after two thirds."""
     began_s = time.monotonic()
     kills = 0
     urls = [node.http_url for node in cluster.nodes.values()]
@@ -100,7 +101,7 @@ def process(version: str, tasks: int, cluster: ClusterProcess, folder: Path) -> 
 
 
 def main(arguments: list[str]) -> int:
-    """Do it for each version, and tell."""
+    """Run ``process`` for each client version and deployment, print the results, and return the exit code."""
     kinds = [word for word in arguments if word in OF_THREE] or ["cluster"]
     numbers = [word for word in arguments if word.isdigit()]
     versions = [word for word in arguments if word in VERSIONS] or VERSIONS

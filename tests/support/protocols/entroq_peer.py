@@ -1,9 +1,9 @@
-"""EntroQ over a connection: its requests as a client writes them, its responses read.
+"""A test client for EntroQ's HTTP API.
 
     async with serving() as node, entroq(node) as eq:
         (task,) = (await eq.modify(inserts=[eq.insert("/q", value=1)]))["inserted"]
 
-Knows both protocols: ``eq.arrival(ms)`` is ``atMs`` in one, ``byMs`` in the other.
+It speaks both versions of the protocol: ``eq.arrival(ms)`` sets ``atMs`` in version 1, and ``byMs`` in version 2.
 """
 
 from collections.abc import AsyncIterator
@@ -43,7 +43,7 @@ class Entroq:
         return await self.done("POST", "/modify", {"claimantId": self.claimant, **parts})
 
     async def refused(self, **parts: Any) -> list[Json]:
-        """Return the details of a dependency error, behind the first, which says what happened."""
+        """Send a modify that must fail with a dependency error. Return its details, without the leading summary."""
         answer = await self.ask("POST", "/modify", {"claimantId": self.claimant, **parts})
         return dependency(answer)
 
@@ -73,7 +73,7 @@ class Entroq:
     # --- parts ----------------------------------------------------------------------------------
 
     def arrival(self, ms: int) -> Json:
-        """Arrive in ``ms``; 0 is now."""
+        """Return the field that makes a task ready ``ms`` from now, in this client's protocol version."""
         if self.protocol > 1:
             return {"byMs": ms}
         return {"atMs": str(self.node.clock.now_ms + ms)} if ms else {"atMs": 0}

@@ -1,8 +1,8 @@
-"""EntroQ over gRPC: the same requests and answers as :class:`Entroq` has, said with Google's own library.
+"""A test client for EntroQ's gRPC API, with the interface of :class:`Entroq`. It uses Google's gRPC library.
 
     async with serving() as node, grpc_entroq(node, 1) as eq: ...
 
-``protoc`` reads the dialect's ``api.proto``, so what the node makes of that file is compared with what it means.
+Its messages are compiled from ``api.proto`` by ``protoc``, so they check the node's own encoding independently.
 """
 
 import json
@@ -36,14 +36,14 @@ def message(name: str) -> Any:
 async def connected(node: Node, **options: Any) -> AsyncIterator[grpc.aio.Channel]:
     """Connect to a node."""
     host, port = node.server.address
-    # Else all channels of a process share their connections.
+    # Give the channel its own connection. By default, all channels of a process share their connections.
     options = {"grpc.use_local_subchannel_pool": 1, **options}
     async with grpc.aio.insecure_channel(f"{host}:{port}", list(options.items())) as channel:
         yield channel
 
 
 def call(channel: grpc.aio.Channel, name: str, request: Any, **options: Any) -> Any:
-    """Call a method of the service: await it, or read what it streams."""
+    """Start a gRPC call. Await the result, or iterate over it if the method streams."""
     method = SERVICE.methods_by_name[name]
     answer = getattr(PROTO, method.output_type.name)
     kind = channel.unary_stream if method.server_streaming else channel.unary_unary
@@ -52,7 +52,7 @@ def call(channel: grpc.aio.Channel, name: str, request: Any, **options: Any) -> 
 
 
 class GrpcEntroq(Entroq):
-    """Asks over gRPC what an :class:`Entroq` asks over HTTP, and gives the response as if it had come that way."""
+    """Sends the requests of :class:`Entroq` over gRPC, and converts the responses to their HTTP form."""
 
     channel: grpc.aio.Channel
 
@@ -76,7 +76,7 @@ class GrpcEntroq(Entroq):
 
 @asynccontextmanager
 async def grpc_entroq(node: Node, protocol: int = 2, claimant: str = "me") -> AsyncIterator[Entroq]:
-    """Connect a client, over gRPC in protocol 1."""
+    """Connect a client: over gRPC for protocol version 1, and otherwise over HTTP."""
     async with entroq(node, protocol, claimant) as eq:
         if protocol == 1:
             async with connected(node) as channel:
@@ -88,7 +88,7 @@ async def grpc_entroq(node: Node, protocol: int = 2, claimant: str = "me") -> As
 
 
 def _document(parameters: list[tuple[str, str]]) -> Json:
-    """Return the parameters of a query as a message has them."""
+    """Convert URL query parameters to the JSON form of a request message."""
     document: Json = {}
     for name, value in parameters:
         *outer, field = name.split(".")

@@ -44,7 +44,10 @@ class Http2Peer:
         return id_
 
     async def sync(self) -> None:
-        """Wait until the node has handled all frames so far. A call that a frame refuses ends one iteration later."""
+        """Wait until the node has handled all frames so far.
+
+        This takes two pings, because the node ends a refused call one loop iteration after it reads the frame.
+        """
         for _ in range(2):
             self.h2.ping(bytes(8))
             self._writer.write(self.h2.data_to_send())

@@ -1,4 +1,4 @@
-"""Raw requests in the two protocols of SQS, for what no SDK sends."""
+"""Send raw requests in the JSON and query protocols of SQS, to test input that no SDK produces."""
 
 import json
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,4 @@
-"""Exchanges of the text protocol, written down for people and played by tests.
+"""Parse human-readable transcripts of the text protocol, so that tests can replay them.
 
 Lines that begin with ``C> `` are what a client sends, lines with ``S> `` what the node answers; the
 backslash escapes of Python stand for bytes that cannot be printed. Everything else is prose. In vectors

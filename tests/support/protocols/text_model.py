@@ -1,6 +1,6 @@
-"""The grammar of the text protocol, read slowly from a whole stream: what the parser is compared with.
+"""A slow, simple reference parser for the text protocol, with which tests compare the real parser.
 
-One position, one request at a time, no pieces. Written from ``docs/text-protocol.md``.
+It reads a complete stream instead of chunks, and was written from ``docs/text-protocol.md``.
 """
 
 from raftq_cluster.servers.text.parser import (
@@ -15,18 +15,22 @@ from raftq_cluster.servers.text.parser import (
 _LINE_VERBS = {b"deq", b"ack", b"touch", b"nack", b"stats", b"ping", b"auth", b"help"}
 
 
-class _Broken(Exception):  # noqa: N818 - how reading ends
+class _Broken(Exception):  # noqa: N818 - control flow, not an error
     def __init__(self, rid: bytes) -> None:
         super().__init__()
         self.rid = rid
 
 
-class _Incomplete(Exception):  # noqa: N818 - how reading ends
+class _Incomplete(Exception):  # noqa: N818 - control flow, not an error
     pass
 
 
 class Reading:
-    """What a stream says: ``requests`` (a broken one without its message) and the Go client's NUL."""
+    """The result of parsing a stream.
+
+    ``requests`` has its requests; a malformed one is listed without an error message. ``sends_nul_after_ack`` says
+    whether a NUL byte followed an ``ack``, as TaskQ's Go client sends it.
+    """
 
     def __init__(self, stream: bytes, max_body_bytes: int) -> None:
         self.requests: list[Request] = []
@@ -66,7 +70,10 @@ class Reading:
         self._position += len(line) + 1
 
     def _counted(self, line: bytes) -> tuple[bytes, bytes, bytes, int, int] | None:
-        """Return rid, verb, name, LEN and the body's start, if LEN counts the body's bytes."""
+        """Parse the head of an ``enq`` or ``call`` request whose body has a nonzero length prefix.
+
+        Return the request id, verb, name, body length and body offset, or None for any other line.
+        """
         digits, space, words = line.partition(b" ")
         if not space or not digits.isdigit():
             return None

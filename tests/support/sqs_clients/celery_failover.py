@@ -1,7 +1,8 @@
 """Celery's workers on SQS must survive while nodes are killed and stopped, and run each task.
 
 Celery receives with an HTTP client of its own, not with the SDK's retries. In kombu 5.7.0, a receive with a status of
-5xx raises ``AttributeError`` in ``SQS.Channel._on_messages_ready``, and the worker exits. So the load balancer must retry.
+5xx raises ``AttributeError`` in ``SQS.Channel._on_messages_ready``, and the worker exits. So the load balancer must
+retry.
 """
 
 import os

@@ -55,7 +55,7 @@ const fifo = await create('consumer.fifo', { FifoQueue: 'true', ContentBasedDedu
 await sqs.sendMessageBatch({ QueueUrl: fifo, Entries: bodies.map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })) })
 let handled = ''
 await consumeAll(fifo, {
-  batchSize: 1, terminateVisibilityTimeout: true, // it would handle the messages of a batch concurrently
+  batchSize: 1, terminateVisibilityTimeout: true, // sqs-consumer handles a larger batch concurrently, out of order
   handleMessage: async (message) => {
     handled += message.Body
     if (message.Body === 'c') throw new Error('always fails')

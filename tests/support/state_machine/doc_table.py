@@ -1,4 +1,4 @@
-"""A machine with docs that tests talk to in a line: see :mod:`tests.support.state_machine.task_table`."""
+"""Test helpers for docs in the state machine. They extend :mod:`tests.support.state_machine.task_table`."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -21,9 +21,10 @@ def transact(
     results: Sequence[tuple[str, bytes]] = (),
     **fields: Any,
 ) -> op.Modify:
-    """A ``modify`` with docs (``doc_inserts``, ``doc_leases``, …), and with the options of its parts in lists.
+    """Build a ``Modify`` that may have doc parts (``doc_inserts``, ``doc_leases``, …).
 
-    ``links`` and ``key_rules`` are by position, which counts the inserts and then the changes. The others are by id.
+    The named arguments set options of its task parts. ``links`` and ``key_rules`` select a part by its position among
+    the inserts followed by the changes. The other arguments select it by its task id.
     """
     docs = {name[4:]: tuple(fields.pop(name)) for name in list(fields) if name.startswith("doc_")}
     if docs:
@@ -86,7 +87,7 @@ class DocTable(TaskTable):
         return outcome
 
     def reasons(self, **parts: Any) -> list[tuple[str, int, str, str]]:
-        """Give part, position, id and reason of what does not hold."""
+        """Apply a modify that must fail, and return the kind, position, id and reason of each failed part."""
         refused = self.refusal(transact(**parts))
         assert refused.code == "dependency", refused
         return [(item.part, item.position, item.id, item.reason) for item in refused.failed]

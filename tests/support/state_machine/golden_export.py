@@ -1,4 +1,4 @@
-"""The golden file of ``raftq export``: what such files must be, for ever. ``scripts/generate vectors`` writes it."""
+"""The golden file that pins the format of ``raftq export``. ``scripts/generate vectors`` writes it."""
 
 from typing import Final
 
@@ -12,7 +12,7 @@ EXPORT: Final = VECTORS / "export.raftq"
 
 
 def export_file() -> bytes:
-    """Give a whole file of ``raftq export``."""
+    """Return the bytes of a complete export file."""
     state, writer = Cut([snapshot_records()]), Writer()
     header = ExportHeader(
         format=2, records=3, id=EXPORT_ID, made_at=START_MS, version="0.1.0", backend="raft",

@@ -1,4 +1,4 @@
-"""A later version of raftq, as far as its formats go: it reads and writes one more, which this version cannot read."""
+"""The log formats of a simulated later version: all current formats, and a new one that this version cannot read."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -9,7 +9,7 @@ from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
 
 LATER: Final = NEWEST + 1
-_MARK: Final = b"\xc1of a later version"  # no MessagePack begins like this
+_MARK: Final = b"\xc1of a later version"  # MessagePack never uses the byte 0xc1
 _NEWEST: Final = FORMATS[NEWEST]
 
 
@@ -28,7 +28,7 @@ def _encode_chunk(records: Sequence[Record]) -> bytes:
 
 
 def is_later(data: bytes) -> bool:
-    """Whether some bytes of a log or a snapshot hold something of the later format."""
+    """Return whether these bytes of a log or snapshot contain data in the later format."""
     return _MARK in data
 
 

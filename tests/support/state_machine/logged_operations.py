@@ -1,4 +1,4 @@
-"""What the log of a node that has ended holds: its operations, in their order."""
+"""Read the operations from the Raft log of a stopped node."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +12,7 @@ from raftq_cluster.core.operations import Operation
 
 
 def logged_operations(directory: Path) -> list[Operation]:
-    """All operations that the log still has. The node must not run."""
+    """Return the operations that remain in the log of a data directory, in order. The node must be stopped."""
     files = DiskFiles()
     data_dir = DataDir.open(files, directory)
     try:

@@ -1,4 +1,4 @@
-"""A machine and a model that go through one log, and what must hold between them after each entry."""
+"""Apply the same log to the state machine and its reference model, and check that they agree."""
 
 from collections.abc import Sequence
 from itertools import chain, islice
@@ -15,17 +15,17 @@ from tests.support.state_machine.operations import MS, QUEUES, STEPS_MS, Maker, 
 
 START_MS: Final = 1_700_000_000_000
 ALL_QUEUES: Final = queries.Queues((), (), 1_000)
-AGE_MS: Final = 1_024  # stats and due times are exact to this
+AGE_MS: Final = 1_024  # the resolution of the times in statistics, and of due times
 
 
 class Pair:
-    """One log, and everything that reads it: machine, model, restored machines."""
+    """A state machine and the reference model, which apply the same generated log."""
 
     def __init__(self, pick: Pick, ids: Sequence[str]) -> None:
         self.pick = pick
         self.ids = ids
         self.machine = Machine()
-        self.twin: Machine | None = None  # what a restored machine was a copy of
+        self.twin: Machine | None = None  # after a restore, the original machine, for comparison
         self.model = Model()
         self.maker = Maker(self.model, pick, ids)
         self.log: list[bytes] = []
@@ -83,7 +83,7 @@ class Pair:
         self.twin, self.machine, self.snapshot = self.machine, restored, None
         self.all_agree()
 
-    # --- what must hold after every step ----------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------
 
     def all_agree(self) -> None:
         self.digests_agree()
@@ -147,7 +147,7 @@ class Pair:
         return not paused and any(row.at <= now_ms for row in self.model.in_queue(queue))
 
     def replay(self) -> None:
-        """Apply the whole log again, from nothing, as a node does that answers no client."""
+        """Replay the log on a new machine, like a node that has no client to answer, and compare the states."""
         replayed = Machine()
         for data in self.log:
             entry = decode_entry(data)

@@ -1,4 +1,4 @@
-"""Whole states on their way from one store to another: what tests of export and import say in a line."""
+"""Helpers for export and import tests: split a state into parts, and build the operations that import them."""
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any
@@ -13,7 +13,7 @@ FILE_ID = "f" * 32
 
 
 class Cut:
-    """A state cut into parts. Also an ``Incoming``."""
+    """A state that is split into the parts of an export. It implements ``ImportSource``."""
 
     def __init__(self, chunks: Iterable[Iterable[Record]], id_: str = FILE_ID) -> None:
         cutter = ExportParts()
@@ -38,7 +38,7 @@ class Cut:
         return self.said
 
     def steps(self) -> list[Import]:
-        """All operations of its import."""
+        """Return all operations that import this state."""
         return [begin(self), *self.part_steps(), end(self)]
 
     def part_steps(self) -> list[Import]:

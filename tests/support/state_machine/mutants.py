@@ -1,4 +1,4 @@
-"""State machines with one bug each, for tests that must find it: what a node could be if it were wrong.
+"""State machines with one injected bug each, for tests that check that a diverging node is detected.
 
 plant(group["n2"].applier, "loses a key")
 """
@@ -18,14 +18,14 @@ from raftq_cluster.core.tables.timers import Timers
 
 
 class _ForgetfulKeys(IdempotencyTable):
-    """Does not remember."""
+    """An idempotency table that never stores a key."""
 
     def add(self, *_record: Any, **_more: Any) -> None:
         return
 
 
 class _OtherSeeds(Prng):
-    """Chooses the one behind the chosen one."""
+    """A random number generator whose results are off by one."""
 
     __slots__ = ()
 
@@ -34,7 +34,7 @@ class _OtherSeeds(Prng):
 
 
 class _SleepyCalendar(Timers):
-    """Lets the last of those that arrive together arrive never."""
+    """Timers that drop the last of the tasks that become ready together."""
 
     __slots__ = ()
 
@@ -44,20 +44,20 @@ class _SleepyCalendar(Timers):
 
 
 class _Deaf(Machine):
-    """Says of every modification that it is done, and does nothing."""
+    """A machine that acknowledges every modification without applying it."""
 
     handlers: ClassVar = {**Machine.handlers, MODIFY: lambda _state, _operation: Modified((), ())}
 
 
 def _modify_carelessly(state: State, operation: Any) -> Any:
-    modify = Modify(*operation)  # a plain tuple, where it was decoded
+    modify = Modify(*operation)  # a decoded operation is a plain tuple
     inserts = [Insert(*insert) for insert in modify.inserts]
     wrong = tuple(insert._replace(value=insert.value[::-1]) for insert in inserts)
     return Machine.handlers[MODIFY](state, modify._replace(inserts=wrong))
 
 
 class _Careless(Machine):
-    """Keeps another value than it was given, of the same length."""
+    """A machine that stores each inserted value with its bytes reversed."""
 
     handlers: ClassVar = {**Machine.handlers, MODIFY: _modify_carelessly}
 
@@ -86,7 +86,7 @@ def planted(bug: str) -> Machine:
 
 
 def plant(applier: Applier, bug: str) -> None:
-    """Let a node without tasks go on with such a machine: only the bug tells it from the others."""
+    """Replace an empty node's machine with one that has this bug. The applied hash is preserved."""
     machine = planted(bug)
     machine.applied_hash = applier.machine.applied_hash
     applier.machine = machine

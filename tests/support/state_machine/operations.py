@@ -1,7 +1,7 @@
-"""Makes operations that meet the tasks that there are: right and wrong ids, versions, claimants.
+"""Generate random operations on tasks. Most fit the model's state; some have a wrong id, version or claimant.
 
-Chance is the caller's: ``pick`` chooses one of a sequence, be it hypothesis (which shrinks) or a seeded
-``random.Random`` (which is quick).
+All randomness comes from the caller's ``pick``, which chooses an item of a sequence. It can use Hypothesis (which
+shrinks failures) or a seeded ``random.Random`` (which is faster).
 """
 
 from collections.abc import Callable, Sequence
@@ -21,21 +21,23 @@ PATTERNS: Final = ("/a", "/a*", "/*", "*", "q", "q/none")
 CLAIMANTS: Final = ("", "w1", "w2")
 KEYS: Final = ("k1", "k2", "k3")
 KEYS_OF_TOKENS: Final = ("k1 shop", "k1 guest", "k1 *ops", "k2 shop", "k3")
-NO_KEYS: Final = ("",) * 12  # most operations carry none, or little but repeats would happen
+# Most operations get no idempotency key, because otherwise nearly all of them would be retries.
+NO_KEYS: Final = ("",) * 12
 FINGERPRINTS: Final = (b"1", b"1", b"2")
 VALUES: Final = (b"", b"1", b'{"n":12}', b"\x00\xff\n")
-MS: Final = (0, 1, 900, 1_024, 5_000, 61_000)  # within a bucket, at its edge, beyond it
+# Durations below, at and above the timers' bucket size of 1,024 ms.
+MS: Final = (0, 1, 900, 1_024, 5_000, 61_000)
 STEPS_MS: Final = (0, 0, 1, 400, 1_023, 1_024, 4_000, 60_000, -3_000, 301_000)
 BOTH: Final = (False, True)
 
 
 class Maker:
-    """Makes operations against what a model holds.
+    """Generates operations for the current state of a model.
 
     Args:
-        model: says which tasks there are.
-        pick: chooses one of a sequence.
-        ids: of the tasks that may come to be.
+        model: has the existing tasks.
+        pick: chooses an item of a sequence.
+        ids: the task ids that operations may use.
     """
 
     def __init__(self, model: Model, pick: Pick, ids: Sequence[str]) -> None:
@@ -73,7 +75,7 @@ class Maker:
             ids.append(ids[0])
         parts: dict[str, list[Any]] = {"insert": [], "change": [], "delete": [], "depend": []}
         for id_ in ids:
-            # Mostly parts that can hold, so that whole modifications do.
+            # Prefer parts that can succeed, because one failed part fails the whole modification.
             exists = id_ in self.model.rows
             fitting = ("change", "change", "delete", "depend") if exists else ("insert",) * 4
             part = self.pick((*fitting, *fitting, *parts))
@@ -115,7 +117,7 @@ class Maker:
         return (row.version if row else 0) + int(self.pick((0, 0, 0, 0, 0, 0, 1)))
 
     def _holder(self, id_: str) -> str:
-        """Usually the claimant of the task."""
+        """Return a random claimant, with a bias toward the task's current one."""
         row = self.model.rows.get(id_)
         return str(self.pick((row.claimant, row.claimant, *CLAIMANTS) if row else CLAIMANTS))
 

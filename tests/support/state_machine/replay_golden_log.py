@@ -1,7 +1,6 @@
 """A program: applies the golden log and prints the digests of its states as JSON.
 
-Run by other Pythons and under other hash seeds: it imports nothing but the core, the codec and
-MessagePack.
+Tests run it under other Python versions and hash seeds, so it may import only the core, the codec and MessagePack.
 """
 
 import json
@@ -14,7 +13,7 @@ from tests.support.state_machine.golden import CHECKPOINT_ENTRIES, LOG, fingerpr
 
 
 def digests(machine: Machine, entries: list[bytes]) -> dict[str, str]:
-    """Apply the entries that the machine has not seen, and give the digests on the way."""
+    """Apply the entries after the machine's index, and return the digest at each checkpoint."""
     found = {}
     for data in entries[machine.index :]:
         machine.apply(machine.index + 1, *decode_entry(data), crc32(data))

@@ -9,7 +9,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.queries import Logs
 from raftq_cluster.core.tables.task_logs import SEAL_BYTES
 
-LARGE: Final = b"1" * SEAL_BYTES  # an entry that ends its chunk
+LARGE: Final = b"1" * SEAL_BYTES  # a journal entry that is large enough to seal its chunk
 
 
 def appends(id_: str, *values: bytes, claims: int = 1, position: int = 0) -> list[op.Append]:

@@ -1,4 +1,4 @@
-"""A machine that tests talk to in a line: one entry per call, at a time and with a chance of their own."""
+"""A concise test driver for the state machine. Each call applies one entry, with a manual clock and a fixed seed."""
 
 from collections.abc import Callable, Sequence
 from random import Random
@@ -25,19 +25,19 @@ from raftq_cluster.core.request_header import Ceilings, HeaderTuple, StoreLimit
 
 START_MS: Final = 1_700_000_000_000
 NO_ROOM: Final = Ceilings(limits=[StoreLimit("max_stored_bytes", 7, "", 0, 0, limits_errors=False)])
-"""The ceilings of a store that has used up its headroom."""
+"""The storage limits of a store that is completely full."""
 LEASE_MS: Final = 30_000
 
 
 class TaskTable:
-    """A machine, a clock that stands until it is moved, and operations with defaults."""
+    """A state machine with a manual clock, and methods that apply operations with default arguments."""
 
     def __init__(self, seed: int = 1) -> None:
         self.machine = Machine()
         self.now_ms = START_MS
-        self.ready: dict[str, int] = {}  # effect of the last entry
-        self.events: list[Event] = []  # likewise
-        self.logged: list[str] = []  # likewise
+        self.ready: dict[str, int] = {}  # the queues in which the last entry made tasks ready
+        self.events: list[Event] = []  # the events of the last entry
+        self.logged: list[str] = []  # the task logs and docs that the last entry wrote
         self._random = Random(seed)
         self._ids = 0
 
@@ -94,7 +94,7 @@ class TaskTable:
         assert self.do(modify(deletes=[target(row)], claimant=claimant, by=by)) == Modified((), ())
 
     def refused(self, operation: op.Modify) -> tuple[Failed, ...]:
-        """Do what must fail, and give the failing parts."""
+        """Apply a modify that must fail with a dependency error, and return its failed parts."""
         refused = self.do(operation)
         assert isinstance(refused, Refused)
         assert refused.code == "dependency"
@@ -108,13 +108,13 @@ class TaskTable:
     def configure(self, pattern: str, **fields: Any) -> None:
         assert self.do(configure(pattern, **fields)) == Done()
 
-    # --- questions ------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------
 
     def ask(self, query: queries.Query) -> Any:
         return self.machine.query(query, self.now_ms)
 
     def ask_in_steps(self, query: Any, meanwhile: Callable[[int], object]) -> tuple[int, Any]:
-        """Let something happen after each step of an answer; give the number of steps and the answer."""
+        """Run a query in steps, calling ``meanwhile`` after each. Return the number of steps and the result."""
         answering, steps = self.machine.query_in_steps(query, self.now_ms), 0
         while True:
             try:
@@ -148,7 +148,7 @@ class TaskTable:
 
 
 def header(key: str = "", fingerprint: bytes = b"", **fields: Any) -> HeaderTuple:
-    """A header, or none if it would be empty. The key "k shop" is the key "k" of the token "shop"."""
+    """Return a request header, or () if it is empty. ``key`` is an idempotency key, or "KEY TOKEN_NAME"."""
     key, _, token = key.partition(" ")
     made = op.RequestHeader(key, fingerprint, token, **fields)
     return () if made == op.NO_HEADER else made
@@ -184,7 +184,7 @@ def modify(
 
 
 def restricted(grants: Grants, operation: Any) -> Any:
-    """The operation of a token that has only these permissions."""
+    """Return the operation as if a token with only these permissions had sent it."""
     return op.with_header(operation, grants=grants)
 
 

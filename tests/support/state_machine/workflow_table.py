@@ -51,7 +51,7 @@ def fields_of(row: TaskRow) -> OptionalFields:
 
 
 class WorkflowTable(TaskTable):
-    """The workflow of a test has the id "flow", and its worker is "w1"."""
+    """A ``TaskTable`` for workflows. By default, the workflow has the id "flow", and its worker is "w1"."""
 
     def send(self, *parts: Any, **context: Any) -> Any:
         return self.do(request(*parts, **context))

@@ -1,1 +1,1 @@
-"""Nodes that change between this version and an earlier one under load, and the earlier version itself."""
+"""Tests of rolling upgrades and downgrades under load, and the other versions of raftq that they run."""

@@ -1,7 +1,7 @@
-"""A program: uses raftq in each way that the first log format knows, through the URL in its arguments.
+"""A program that exercises the features of the first log format, on the cluster whose URL is its first argument.
 
-It runs with the client of either version, so it uses the names that both know. It ends with an exception if a
-call does not do what it did then.
+It runs with the client of either version, so it may use only the API that both have. It raises an exception if the
+behaviour of a call has changed.
 """
 
 import sys

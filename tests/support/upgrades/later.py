@@ -39,7 +39,10 @@ class _Package:
         self.after(module, name, f"{name} {change}")
 
     def wrap(self, module: str, function: str, statement: str) -> None:
-        """Let a function end with a statement, which sees its ``first`` argument and its ``result``."""
+        """Wrap a function to run ``statement`` after it.
+
+        The statement can use ``first`` (the function's first argument), and can change ``result``.
+        """
         code = f"""
             def {function}(first, *others, _earlier={function}, **keywords):
                 result = _earlier(first, *others, **keywords)

@@ -27,8 +27,8 @@ class Versions(NamedTuple):
 class UpgradeRounds(ClusterRounds):
     """A cluster that begins with the earlier of two versions.
 
-    Nodes change their version sequentially, by a clean stop or by a kill. Between that a program uses all calls,
-    with the client of one version or the other.
+    One node at a time is stopped or killed, and restarted with the other version. Between restarts, ``every_call.py``
+    runs, alternating between the clients of the two versions.
     """
 
     every = 4
@@ -47,9 +47,9 @@ class UpgradeRounds(ClusterRounds):
         self._order: list[str] = []
 
     async def change_versions(self, order: Sequence[str]) -> Load:
-        """Let these nodes change their version, sequentially, allow the newest log format, and kill a node once more.
+        """Switch the version of each node in ``order``, then finalize the upgrade, and then kill a random node.
 
-        An odd number of times each, because all must have the later version then.
+        Each node must occur an odd number of times, so that all nodes end on the later version.
         """
         self._order = list(order)
         return await self.run(len(order) + 2)
@@ -99,7 +99,7 @@ class UpgradeRounds(ClusterRounds):
 
     def _allow(self) -> list[str]:
         with raftq.Client(self._cluster.text_url()) as client:
-            # It is refused while the last report of a node is a few seconds old.
+            # Retry, because finalizing is refused while any node's last status report is a few seconds old.
             until(lambda: not finalize(client), "the newest log format is allowed")
             assert client.cluster().log_format == self._versions.later_format
         return []

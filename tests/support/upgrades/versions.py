@@ -22,7 +22,7 @@ def environment_of(commit: str, folder: Path) -> dict[str, str]:
     """Unpack the sources of a commit, and return the environment in which Python imports them.
 
     Raises:
-        NoHistoryError: the commit is not here.
+        NoHistoryError: this checkout does not have the commit.
     """
     archived = subprocess.run(
         ["git", "archive", commit, "client", "cluster"],

@@ -1,11 +1,11 @@
 """An in-memory file system with fault injection. It is deterministic for a given seed.
 
-It implements the storage layer's ``Files``. It keeps two images: the live one that the process reads, and
-the durable one that a power cut leaves. What was not synced survives a cut in the worst ways that a
-``Loss`` allows; a name survives only after its directory was synced. No threads, no clock.
+It implements the storage layer's ``Files``, without threads or a clock. It keeps two images: the live one that the
+process reads, and the durable one that survives a power cut. A ``Loss`` selects which unsynced changes also survive. A
+directory entry is durable only after its directory was synced.
 
-It assumes what the storage assumes: a sector (512 bytes) is written whole or not at all, and bytes that
-were reserved but never written read as zeros.
+Like the storage layer, it assumes that a sector (512 bytes) is written atomically, and that allocated but unwritten
+bytes read as zeros.
 """
 
 import enum
@@ -37,12 +37,12 @@ from tests.support.virtual.inode import (
 )
 
 
-class PowerCut(BaseException):  # an event, not an error: nothing may catch it as one
-    """The process is gone. Raised by every call from the cut on."""
+class PowerCut(BaseException):  # a BaseException, so that ``except Exception`` does not catch it
+    """Simulates the death of the process. Every disk call raises it after a power cut."""
 
 
 class Loss(enum.Enum):
-    """What a power cut does to bytes and names that were not synced."""
+    """Which unsynced writes and directory entries a power cut loses."""
 
     EVERYTHING = "everything unsynced is lost"
     NOTHING = "everything unsynced survives"
@@ -53,13 +53,13 @@ class Loss(enum.Enum):
 
 @dataclass
 class Fault:
-    """A call that fails. ``call`` is a method of ``File`` or ``Files``; ``name`` a part of the path."""
+    """An error to inject. ``call`` names a method of ``File`` or ``Files``, and ``name`` is a substring of the path."""
 
     call: str
     error: int
     name: str = ""
     times: int = 1
-    after: int = 0  # matching calls that still succeed
+    after: int = 0  # the number of matching calls that succeed before the first failure
 
 
 @dataclass
@@ -88,7 +88,7 @@ class VirtualFile:
     def write(self, data: bytes, offset: int) -> None:
         self._check()
         fault = self._disk.call("write", self.path, sized=len(data))
-        if fault:  # any first part of it may be there
+        if fault:  # a failed write may still have written some of its first sectors
             pieces = [piece for _, piece in sectors(offset, data)]
             data = b"".join(pieces[: self._disk.rng.randrange(len(pieces) + 1)])
         try:
@@ -106,7 +106,7 @@ class VirtualFile:
         return get(self._inode.live, offset, min(size, max(self._inode.live_size - offset, 0)))
 
     def read_cached(self, size: int, offset: int) -> bytes | None:
-        """Two of three pages count as cached."""
+        """Read from the simulated page cache. Return None for a miss, which occurs on every third page."""
         self._check()
         if offset // PAGE_BYTES % 3 == 2 or offset + size > self._inode.live_size:
             return None
@@ -168,13 +168,15 @@ class VirtualLock:
 class VirtualDisk:
     """The disk of one node. ``calls`` counts calls that change it, ``seen`` all calls by name.
 
-    ``cut_at``: the power fails just before the call of that number (from 1); then ``restart``.
+    If ``cut_at`` is N, the power fails just before the Nth changing call (counted from 1). Call ``cut_power``
+    afterwards to make the disk usable again.
     """
 
     def __init__(self, seed: int = 0, *, capacity_bytes: int | None = None) -> None:
         self.rng = random.Random(seed)
         self.capacity_bytes = capacity_bytes
-        self.room_bytes = sys.maxsize  # the reported free space; ``capacity_bytes`` is real
+        # The result of ``free_bytes``. Only ``capacity_bytes`` makes writes fail.
+        self.room_bytes = sys.maxsize
         self.cut_at: int | None = None
         self.calls = 0
         self.seen: Counter[str] = Counter()
@@ -186,7 +188,7 @@ class VirtualDisk:
         self._directories: dict[Path, Directory] = {}
         self._dead = False
 
-    # --- what the storage calls ----------------------------------------------------------------
+    # --- the ``Files`` interface ---------------------------------------------------------------
 
     def make_directory(self, path: Path) -> None:
         if fault := self.call("make_directory", path):
@@ -288,7 +290,7 @@ class VirtualDisk:
         return None
 
     def charge(self, inode: Inode, offset: int, size: int) -> None:
-        """Take space for a part of a file."""
+        """Allocate the pages for a byte range of a file. Raise ``ENOSPC`` if the disk is full."""
         wanted = range(offset // PAGE_BYTES, -(-(offset + size) // PAGE_BYTES))
         if inode.reserved.issuperset(wanted):
             return
@@ -304,7 +306,7 @@ class VirtualDisk:
 
     def used_bytes(self) -> int:
         """Space taken by files that have a name or are open."""
-        # Not ``_named``, which sorts and builds paths: each write to a disk of limited size calls this.
+        # Avoid ``_named``, which is slow: this method runs on each write to a disk of limited size.
         directories = self._directories.values()
         inodes = {id(inode): inode for each in directories for inode in each.live.values()}
         inodes |= {id(inode): inode for inode in self.opened}
@@ -315,12 +317,12 @@ class VirtualDisk:
             for name, inode in sorted(directory.live.items()):
                 yield path / name, inode
 
-    # --- what tests do -----------------------------------------------------------------------------
+    # --- fault injection and inspection ------------------------------------------------------------
 
     def kill(self) -> None:
-        """End the process. The system's cache stays: the next process reads what this one wrote.
+        """Simulate a process crash. The page cache survives, so the next process can read unsynced writes.
 
-        It may have dropped pages that it considers written, though no sync has written them.
+        Pages whose sync has failed may be evicted, however, and then revert to their content on disk.
         """
         self._end_incarnation()
         for _, inode in self._named():
@@ -386,7 +388,10 @@ class VirtualDisk:
         inode.live, inode.live_size = pages, size
 
     def _mix(self, inode: Inode, unit: int) -> None:
-        """Let each unit be old or new, and the size too. Unit 0: all is old."""
+        """Keep or lose each unsynced block of ``unit`` bytes, and the new size, at random.
+
+        Lose all if ``unit`` is 0.
+        """
         old, new = inode.durable, inode.live
         sizes = (inode.durable_size, inode.live_size)
         inode.live_size = self.rng.choice(sizes) if unit else inode.durable_size
@@ -415,7 +420,7 @@ class VirtualDisk:
         return get(inode.live, 0, inode.live_size)
 
     def replace(self, path: Path, data: bytes) -> None:
-        """Put another content on disk under a name, as an operator would."""
+        """Create or overwrite a file durably, as an operator would."""
         inode = Inode()
         put(inode.live, 0, data)
         inode.live_size = inode.durable_size = len(data)
@@ -425,7 +430,7 @@ class VirtualDisk:
         directory.live[path.name] = directory.durable[path.name] = inode
 
     def remove(self, path: Path) -> None:
-        """Remove a name from the disk, as an operator would."""
+        """Delete a file durably, as an operator would."""
         directory = self._directory(path)
         del directory.live[path.name]
         directory.durable.pop(path.name, None)

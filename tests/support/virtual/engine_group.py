@@ -90,7 +90,7 @@ class SnapshotsWanted:
 
 
 class GroupNode:
-    """One engine with its disk. ``auto_sync`` False: the test lets syncs through."""
+    """One engine with its disk. If ``auto_sync`` is False, the test must complete each sync itself."""
 
     def __init__(self, group: "EngineGroup", node_id: str, disk: HeldDisk) -> None:
         self.id = node_id
@@ -99,11 +99,11 @@ class GroupNode:
         self.failures: list[str] = []
         self.differences: list[Divergence] = []
         self.may_lead = True
-        self.ineligible: set[str] = set()  # voters that it would not transfer to
+        self.ineligible: set[str] = set()  # voters to which it must not transfer leadership
         self.snapshots = SnapshotsWanted()
         formats = group.formats.get(node_id, FORMATS)
         self.applier = Applier(Machine(), disk.memory.base_index, group.members, formats=formats)
-        group.starts += 1  # a process never has the random numbers of an earlier one
+        group.starts += 1  # gives each started process a new random seed
         surroundings = Environment(
             clock=LogClock(lambda: EPOCH_NS + group.now_ns, lambda: group.now_ns),
             random=Random(group.starts),
@@ -112,7 +112,8 @@ class GroupNode:
             formats=formats,
             is_eligible=lambda voter: voter not in self.ineligible,
         )
-        network: Any = GroupNetwork(group, node_id)  # what an engine does not ask for is left out
+        # The fake network has only the methods that the engine calls.
+        network: Any = GroupNetwork(group, node_id)
         self.engine = Engine(
             node_id,
             disk,
@@ -140,7 +141,7 @@ class GroupNode:
         self.engine.fail(evidence)
 
     def members_changed(self) -> None:
-        """A placeholder, because no node dials."""
+        """Do nothing, because the fake network has no connections to update."""
 
     def failed(self, divergence_message: str) -> None:
         self.failures.append(divergence_message)
@@ -171,7 +172,7 @@ class EngineGroup:
         ids = [f"n{number + 1}" for number in range(count)]
         self.members = members or tuple(Member(id_, f"{id_}:1", True, f"b-{id_}") for id_ in ids)
         self.compares = compares
-        self.formats = dict(formats or {})  # of nodes of another version
+        self.formats = dict(formats or {})  # the log formats of nodes that simulate another version
         self.seconds = 1_000.0
         self.starts = 0
         self._links: dict[tuple[str, str], Link] = {}
@@ -199,7 +200,7 @@ class EngineGroup:
     def __getitem__(self, node_id: str) -> GroupNode:
         return self.nodes[node_id]
 
-    # --- what happens ---------------------------------------------------------------------------
+    # --- requests, faults and time --------------------------------------------------------------
 
     def submit(self, node_id: str, *operations: Operation) -> RecordingSink:
         told = RecordingSink()
@@ -208,7 +209,7 @@ class EngineGroup:
         return told
 
     def connect(self, one: str, other: str) -> None:
-        """New connections both ways; in-flight messages on old ones are lost."""
+        """Reconnect two nodes in both directions. Messages in flight between them are lost."""
         for source, target in ((one, other), (other, one)):
             link = self.link(source, target)
             link.frames.clear()
@@ -216,7 +217,7 @@ class EngineGroup:
             self[source].engine.on_up(target)
 
     def cut(self, one: str, other: str) -> None:
-        """Both connections are lost, with their in-flight messages."""
+        """Disconnect two nodes in both directions. Messages in flight between them are lost."""
         for source, target in ((one, other), (other, one)):
             link = self.link(source, target)
             link.is_up = False
@@ -245,7 +246,7 @@ class EngineGroup:
         return node.disk.power_cut()
 
     def hold(self, source: str, target: str) -> Link:
-        """Keep what is sent on this link until ``is_held`` is False again."""
+        """Delay the messages on this link until the test resets its ``is_held``."""
         link = self.link(source, target)
         link.is_held = True
         return link

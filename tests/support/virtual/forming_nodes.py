@@ -1,9 +1,9 @@
-"""New nodes that form a cluster in memory: directories persist, and processes crash at any step.
+"""Simulate the bootstrap of a cluster in memory. Processes can crash at any step, and their directories survive.
 
 world = FormingWorld({"n1": "h1:1", "n2": "h2:1"})
 starts = await world.run()
 
-A step is a request that a node sends, its delay between two rounds, or the write of what it decided.
+A step is sending a request, sleeping between two rounds, or persisting the result of the bootstrap.
 """
 
 import asyncio
@@ -16,16 +16,16 @@ from raftq_cluster.backends.raft.membership.join_messages import FormedNode, dec
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.transport.api import PeerIdentity, PeerRequestError
 
-MAX_TURNS = 10_000  # of the loop, before a world counts as stuck
+MAX_TURNS = 10_000  # a node that takes this many steps counts as stuck
 
 
-class Crashed(BaseException):  # an event, not an error: nothing may catch it as one
-    """This process is gone."""
+class Crashed(BaseException):  # a BaseException, so that ``except Exception`` does not catch it
+    """Simulates the crash of a node's process."""
 
 
 @dataclass
 class Directory:
-    """What a node keeps through a crash."""
+    """The state of a node that survives a crash."""
 
     data_dir_id: str
     start: BootstrapResult | None = None
@@ -33,7 +33,7 @@ class Directory:
 
 @dataclass
 class FormingWorld:
-    """Nodes at addresses. ``crash_at``: the steps at which a node's process dies, once each."""
+    """The nodes that bootstrap a cluster. ``crash_at`` maps a node to the numbers of the steps at which it crashes."""
 
     addresses: Mapping[str, str]
     crash_at: dict[str, set[int]] = field(default_factory=dict)
@@ -49,7 +49,7 @@ class FormingWorld:
         return f"{self.data_dir_ids:016x}"
 
     async def run(self, *nodes: str) -> dict[str, BootstrapResult]:
-        """Start these nodes (all by default), again after each crash, until all have a cluster."""
+        """Run these nodes (all by default) until each has joined a cluster. Restart a node whenever it crashes."""
         names = nodes or tuple(self.addresses)
         await asyncio.gather(*(self.live(name) for name in names))
         return {name: self.started(name) for name in names}

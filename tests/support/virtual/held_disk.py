@@ -37,8 +37,8 @@ class HeldDisk:
         self.memory = MemoryLog()
         self._is_dirty = False
         self._writes = 0
-        self._written: list[int] = []  # the number of the write of each entry
-        self._durable = Image((), 0, None, 0)  # what a power cut leaves
+        self._written: list[int] = []  # for each entry, the number of the write that stored it
+        self._durable = Image((), 0, None, 0)  # the state that survives a power cut
         self._syncing: Image | None = None
         self._done: Callable[[Exception | None], None] | None = None
 

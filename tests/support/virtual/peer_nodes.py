@@ -1,6 +1,6 @@
-"""Networks on loopback, each with an owner that records its callbacks.
+"""Real ``PeerNetwork`` instances on loopback, each with a fake owner that records its callbacks.
 
-one = await Node("n1").start()
+node = await Node("n1").start()
 """
 
 import asyncio
@@ -23,7 +23,7 @@ class TrustAll(Trust):
 
 
 class Owner:
-    """A node behind a network. Tests set its responses."""
+    """A fake node that records the callbacks of its ``PeerNetwork``. Tests set its responses."""
 
     def __init__(self, node_id: str, cluster_id: str = "c1") -> None:
         self.me = PeerIdentity(cluster_id, node_id, f"data_dir_id-{node_id}")
@@ -76,7 +76,7 @@ class Owner:
 
 
 class Node:
-    """A network and its owner. ``owner`` are arguments of ``Owner``."""
+    """A ``PeerNetwork`` and its owner. Extra keyword arguments are passed to ``Owner``."""
 
     def __init__(
         self,

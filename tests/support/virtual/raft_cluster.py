@@ -48,9 +48,9 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 class RaftCluster:
-    """Nodes by id. Small bounds, so that snapshots and compaction come soon.
+    """Raft nodes by id, with small limits that cause early snapshots and log compaction.
 
-    ``clock`` gives the log's time in ms instead of this machine's clocks; elections go by a ``SteadyClock``.
+    ``clock``, if given, supplies the timestamps of log entries in ms. Election timers always use a ``SteadyClock``.
     """
 
     def __init__(
@@ -68,10 +68,10 @@ class RaftCluster:
         self.fatal: dict[str, list[str]] = {}
         self.plans: dict[str, Plan] = {}
         self.tls: dict[str, PeerTls] = {}
-        self.secrets: dict[str, bytes] = {}  # of nodes that do not have that of the others
-        self.formats: dict[str, Formats] = {}  # of nodes of another version
-        self.stalled: dict[str, list[Job]] = {}  # syncs of nodes whose disks are stalled
-        self.wall_offset_ms: dict[str, int] = {}  # of nodes whose wall clock is wrong
+        self.secrets: dict[str, bytes] = {}  # per-node overrides of the cluster secret
+        self.formats: dict[str, Formats] = {}  # per-node log formats, to simulate other versions
+        self.stalled: dict[str, list[Job]] = {}  # the pending syncs of each stalled disk
+        self.wall_offset_ms: dict[str, int] = {}  # per-node skew of the wall clock
         self._clock = clock
         self._spill = spill
         self._steady = steady_loop()
@@ -83,7 +83,7 @@ class RaftCluster:
         )
 
     async def form(self, count: int) -> None:
-        """Start ``count`` new nodes with the same list."""
+        """Bootstrap a cluster of ``count`` new nodes, and wait until all are ready."""
         ids = [f"n{number + 1}" for number in range(count)]
         self.addresses = {id_: free_address() for id_ in ids}
         plan = InitialCluster(dict(self.addresses))
@@ -147,9 +147,9 @@ class RaftCluster:
         return LogClock(lambda: clock() * NS_PER_MS, lambda: clock() * NS_PER_MS)
 
     async def form_around(self, node_id: str, count: int) -> RaftBackend:
-        """Form a new cluster, and stop this node; return its backend, which joins the others when it is started."""
+        """Form a cluster, and stop one node. Return a new backend for that node, which rejoins when it is started."""
         await self.form(count)
-        if self.leader() == node_id:  # its end would cost an election
+        if self.leader() == node_id:  # transfer leadership first, to avoid waiting for an election
             other = next(other for other in self.backends if other != node_id)
             await self.running(node_id).membership.request_change("transfer", other)
         await self.end(node_id)

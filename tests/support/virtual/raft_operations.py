@@ -30,7 +30,7 @@ def take(queue: str = "/q", *, lease_ms: int = 30_000, limit: int = 1, key: str 
 
 
 class RecordingSink:
-    """A sink."""
+    """A callback for outcomes that records each call."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[int, list[Outcome]]] = []

@@ -1,4 +1,4 @@
-"""A follower that is given a snapshot chunk by chunk, over a disk in memory; and snapshots for it.
+"""Build snapshot files, and send them chunk by chunk to a follower on a virtual disk.
 
 raw = snapshot_of(50, ids=["a", "b"])
 follower = Follower(VirtualDisk())
@@ -48,7 +48,7 @@ def snapshot_of(index: int, ids: list[str], *, term: int = 3, chunk_records: int
 
 
 class Follower:
-    """A store with a replica and a receiver; it is its own ``Node``, and installs as an engine does."""
+    """A follower's store, applier and snapshot receiver. This class replaces the engine as the receiver's ``Node``."""
 
     def __init__(self, disk: VirtualDisk, *, min_bytes_between: int = 1 << 20) -> None:
         self.disk = disk
@@ -122,7 +122,7 @@ class Follower:
     def give(
         self, raw: bytes, start: int, stop: int, *, index: int = 50, **fields: Any
     ) -> int | None:
-        """Deliver a chunk, and return what was acknowledged, or None."""
+        """Deliver ``raw[start:stop]`` as a chunk, and return the acknowledged offset, or None."""
         self.acks.clear()
         chunk: dict[str, Any] = {
             "term": TERM,

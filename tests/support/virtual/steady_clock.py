@@ -1,4 +1,4 @@
-"""A clock that stands still while the process does, so that a busy machine causes no election among its nodes."""
+"""A clock that skips stalls of the test process, so that a busy machine does not trigger Raft elections."""
 
 import asyncio
 import time
@@ -28,13 +28,13 @@ class SteadyClock:
         return self.monotonic_ns() + self._wall_ahead_ns
 
     def _tick(self) -> None:
-        """Read the clock often, because a loop that only has nothing to do is not paused."""
+        """Read the clock regularly, so that idle time is not mistaken for a stall and skipped."""
         self.monotonic_ns()
         asyncio.get_running_loop().call_later(_TICK_S, self._tick)
 
 
 def steady_loop() -> SteadyClock:
-    """Let the timers of the running loop go by a steady clock from now on, and return that clock."""
+    """Make the running loop's timers use a ``SteadyClock``, and return that clock."""
     loop = asyncio.get_running_loop()
     clock = getattr(loop.time, "__self__", None)
     if not isinstance(clock, SteadyClock):

@@ -1,4 +1,4 @@
-"""A single node of the stock Raft library, with a fake network and a fake clock."""
+"""A single node of the unmodified PySyncObj library, with a fake network and a fake clock."""
 
 from typing import Any
 
@@ -42,11 +42,11 @@ class Counter(SyncObj):  # type: ignore[misc]
         self.values.append(value)
 
     def hear(self, peer: str, **message: Any) -> None:
-        """Let a message of a peer arrive."""
+        """Deliver a message from a peer."""
         self._SyncObj__onMessageReceived(Node(peer), message)
 
     def hear_append(self, term: int, prev: tuple[int, int], *entries: Any, commit: int = 1) -> None:
-        """Let entries of the leader n2 arrive, none in a heartbeat. The log begins with (1, 0)."""
+        """Deliver an AppendEntries message from the leader n2. A new log has one entry, with index 1 and term 0."""
         self.hear(
             "n2",
             type="append_entries",
@@ -58,7 +58,7 @@ class Counter(SyncObj):  # type: ignore[misc]
         )
 
     def answers(self) -> list[dict[str, Any]]:
-        """What was sent since the last call."""
+        """Return the messages that this node has sent since the last call."""
         sent, self.network.sent = self.network.sent, []
         return [message for _peer, message in sent]
 
@@ -69,7 +69,7 @@ def noop(index: int, term: int) -> tuple[bytes, int, int]:
 
 
 def fake_clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Return a fake clock: a list with one item, the seconds."""
+    """Replace the library's clock. Return a list whose only item is the time in seconds, which a test can change."""
     seconds = [100.0]
     monkeypatch.setattr(syncobj, "monotonicTime", lambda: seconds[0])
     return seconds

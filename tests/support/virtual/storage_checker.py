@@ -121,7 +121,7 @@ class StoreChecker:
         self.states.append((self.store.last_number, past))
 
     def check(self, store: Store) -> None:
-        """The store that was read back after a crash has every durable write."""
+        """Assert that a store that was reopened after a crash has every durable write."""
         snapshot = _snapshot(store)
         allowed = [self.snapshots[-1], *([self.begun] if self.begun else [])]
         assert snapshot in allowed
@@ -186,7 +186,8 @@ class Workload:
         self.term = max(
             checker.store.hard_state.term, checker.past.term_at(checker.past.last_index)
         )
-        self.settled = checker.store.wal.memory.base_index  # may not be truncated
+        # Entries up to this index are committed, and must not be truncated.
+        self.settled = checker.store.wal.memory.base_index
         if checker.snapshots[-1]:
             self.settled = max(self.settled, checker.snapshots[-1][0])
         self.serial = 0
@@ -224,7 +225,8 @@ class Workload:
 
     def compact(self) -> None:
         last = self.checker.past.last_index
-        if last > self.settled:  # on disk or not: other nodes may have committed it
+        # A snapshot may cover unsynced entries, because other nodes may have committed them.
+        if last > self.settled:
             index = self.rng.randint(self.settled + 1, last)
             term = self.checker.past.term_at(index)
             self.checker.snapshot(index, term, (self.data() or b"-", b"end"))
@@ -247,7 +249,7 @@ class Workload:
 
 
 def live(disk: VirtualDisk, seed: int, steps: int) -> StoreChecker | None:
-    """Open the store and run until the end or the cut; None if it was cut while opening."""
+    """Run a workload until it ends or the power fails. Return its checker, or None if the store was not open yet."""
     try:
         checker = StoreChecker(open_store(disk))
     except PowerCut:

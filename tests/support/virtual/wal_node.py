@@ -1,4 +1,4 @@
-"""One WAL on a virtual disk, with the write numbers of its node."""
+"""A write-ahead log on a virtual disk, with helpers to fill, sync and reopen it."""
 
 from itertools import count
 from pathlib import Path
@@ -16,11 +16,11 @@ DIRECTORY = Path("/journal")
 SEGMENT_BYTES = 4096
 SPARE_BYTES = MARK_BYTES
 ROOM_BYTES = SEGMENT_BYTES - SEGMENT_HEADER_BYTES - MARK_BYTES - SPARE_BYTES
-"""What one batch may take of an empty segment."""
+"""The maximum size of a batch that fits into an empty segment."""
 
 
 class WalNode:
-    """A WAL, its disk and its write numbers."""
+    """A write-ahead log and its virtual disk."""
 
     def __init__(self, disk: VirtualDisk | None = None) -> None:
         self.disk = disk or VirtualDisk()
@@ -72,7 +72,7 @@ def record_bytes(*entries: bytes) -> int:
 
 
 def filled(segments: int) -> WalNode:
-    """Entry n fills segment n; all is durable."""
+    """Return a synced WAL with this many segments, each filled by one entry."""
     node = WalNode()
     for _ in range(segments):
         node.fill_segment()
