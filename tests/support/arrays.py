@@ -24,7 +24,7 @@ class Array:
         return len(self._items)
 
     def __iter__(self) -> Iterator[Any]:
-        return (Array(it, self.dtype.kind) for it in self._items)
+        return (Array(item, self.dtype.kind) for item in self._items)
 
     def __eq__(self, other: object) -> Any:
         return self if isinstance(self._items, list) else self._items == other

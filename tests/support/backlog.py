@@ -49,7 +49,7 @@ def is_drained(directory: Path) -> bool:
     return directory_bytes(directory) < MAX_DRAINED_DISK_BYTES
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     sys.stdout.write(f"{time.strftime('%T')} {text}\n")
     sys.stdout.flush()
 
@@ -107,11 +107,11 @@ class Scenario:
                 client.modify(
                     inserts=[raftq.Insert(QUEUE, value_of(n), id=f"t{n}") for n in numbers]
                 )
-        say(f"{self._tasks:,} tasks are inserted, and the leader {leader} was killed meanwhile")
+        log(f"{self._tasks:,} tasks are inserted, and the leader {leader} was killed meanwhile")
         until(lambda: not cluster[leader].is_running, f"{leader} has ended")
         cluster.start(leader)
         self._wait(lambda: self._has_caught_up(leader))
-        say(f"{leader} has caught up")
+        log(f"{leader} has caught up")
 
     def _has_caught_up(self, id_: str) -> bool:
         own = self._cluster.status(id_)
@@ -150,7 +150,7 @@ class Scenario:
 
             def is_voter() -> bool:
                 members = client.cluster().members
-                return any((one.id, one.role) == ("n4", "follower") for one in members)
+                return any((member.id, member.role) == ("n4", "follower") for member in members)
 
             client.remove_member(wiped)
             joining = threading.Thread(target=cluster.join, args=("n4", alive[0], *flags))
@@ -159,7 +159,7 @@ class Scenario:
             joining.join()
         snapshots = self._count_in_logs("snapshot of entry", alive) - snapshots_before
         restarts = self._count_in_logs("compacted past the snapshot", alive)
-        say(f"n4 has replaced {wiped}; meanwhile the others logged {snapshots} snapshots")
+        log(f"n4 has replaced {wiped}; meanwhile the others logged {snapshots} snapshots")
         assert not restarts, f"the transfer started over {restarts} times"
 
     def _count_in_logs(self, text: str, ids: list[str]) -> int:
@@ -171,7 +171,7 @@ class Scenario:
             while any(member.state == "pending" for member in found.members):
                 found = client.verify(found.entry)
         assert [member.state for member in found.members] == ["same"] * 3, found
-        say("all three nodes have the same digest")
+        log("all three nodes have the same digest")
 
     def drain(self) -> None:
         missing = set(range(self._tasks))
@@ -183,7 +183,7 @@ class Scenario:
                     missing.remove(number)
                 client.modify(deletes=tasks)
         assert not missing, f"{len(missing)} tasks were not delivered"
-        say("n4 has delivered every value intact")
+        log("n4 has delivered every value intact")
 
     def wait_for_space(self) -> None:
         for id_, node in self._cluster.nodes.items():
@@ -196,7 +196,7 @@ class Scenario:
                     directory_bytes(node.data_dir) // MIB,
                     anonymous_bytes(node.pid) // MIB,
                 )
-                say(
+                log(
                     f"{id_}: {disk} MiB of disk, {memory} MiB of memory, {cpu_s(node.pid):.0f} s of CPU"
                 )
 
@@ -208,7 +208,7 @@ def main() -> int:
     given = parser.parse_args()
     max_bytes = FIXED_MEMORY_BYTES + given.scale * (MAX_MEMORY_BYTES - FIXED_MEMORY_BYTES)
     folder = Path(tempfile.mkdtemp(prefix="raftq-backlog-"))
-    say(f"the nodes' data and logs are in {folder}, which stays after a failure")
+    log(f"the nodes' data and logs are in {folder}, which stays after a failure")
     # This is the default limit on a machine with 512 MiB.
     cluster = ClusterProcess(folder, 3, "--max-stored-bytes", "128MiB")
 
@@ -224,7 +224,7 @@ def main() -> int:
         scenario.drain()
         scenario.wait_for_space()
     peaks = ", ".join(f"{id_} {peak // MIB}" for id_, peak in memory.peak_bytes.items())
-    say(f"peak anonymous memory in MiB: {peaks}; the limit is {max_bytes // MIB:.0f}")
+    log(f"peak anonymous memory in MiB: {peaks}; the limit is {max_bytes // MIB:.0f}")
     assert max(memory.peak_bytes.values()) < max_bytes, "a node needs too much memory"
     shutil.rmtree(folder)
     return 0

@@ -21,12 +21,12 @@ _UNBOUNDED_CHARS: Final = 10_000
 Path = tuple[str, ...]
 
 
-def _bare(type_: inspect.Type) -> list[Any]:
+def _variants(type_: inspect.Type) -> list[Any]:
     """Return the alternatives of a type, without their annotations."""
     if isinstance(type_, inspect.Metadata):
-        return _bare(type_.type)
+        return _variants(type_.type)
     if isinstance(type_, inspect.UnionType):
-        return [one for member in type_.types for one in _bare(member)]
+        return [variant for member in type_.types for variant in _variants(member)]
     return [type_]
 
 
@@ -35,15 +35,15 @@ def plain(type_: inspect.Type, known: Mapping[str, Any]) -> Any:
 
     ``known`` supplies the values of struct fields. Its keys are "Class.field", or just "field" for required fields.
     """
-    match _bare(type_)[0]:
+    match _variants(type_)[0]:
         case inspect.StructType(cls=cls, fields=fields):
             values = {
-                it.name: known[it.name] if it.name in known else plain(it.type, known)
-                for it in fields
-                if it.required
+                field.name: known[field.name] if field.name in known else plain(field.type, known)
+                for field in fields
+                if field.required
             }
-            names = {it.name: f"{cls.__name__}.{it.name}" for it in fields}
-            return cls(**values | {name: known[it] for name, it in names.items() if it in known})
+            names = {field.name: f"{cls.__name__}.{field.name}" for field in fields}
+            return cls(**values | {name: known[key] for name, key in names.items() if key in known})
         case inspect.ListType(item_type=item):
             return [plain(item, known)]
         case inspect.LiteralType(values=values):
@@ -61,27 +61,29 @@ def extremes(
 
     Values are not validated, so they may exceed the limits of the type. A long text begins with ``usual``.
     """
-    for one in _bare(type_):
-        if isinstance(one, inspect.StructType):
-            for field in one.fields:
-                base = plain(one, known)
+    for variant in _variants(type_):
+        if isinstance(variant, inspect.StructType):
+            for field in variant.fields:
+                base = plain(variant, known)
                 usual = getattr(base, field.name) or known.get(field.name)
                 for path, value in extremes(field.type, known, usual):
-                    fields = {it.name: getattr(base, it.name) for it in one.fields}
+                    fields = {other.name: getattr(base, other.name) for other in variant.fields}
                     yield (
-                        (one.cls.__name__, field.name, *path),
-                        one.cls(**fields | {field.name: value}),
+                        (variant.cls.__name__, field.name, *path),
+                        variant.cls(**fields | {field.name: value}),
                     )
-        elif isinstance(one, inspect.ListType):
+        elif isinstance(variant, inspect.ListType):
             first = usual[0] if usual else None
-            yield from ((path, [it]) for path, it in extremes(one.item_type, known, first))
-        elif isinstance(one, inspect.TupleType):
-            yield from (((), it) for it in product(*(_scalars(t, None) for t in one.item_types)))
-        elif isinstance(one, inspect.DictType):
-            yield from ((path, {"a": it}) for path, it in extremes(one.value_type, known))
+            yield from ((path, [item]) for path, item in extremes(variant.item_type, known, first))
+        elif isinstance(variant, inspect.TupleType):
+            yield from (
+                ((), item) for item in product(*(_scalars(t, None) for t in variant.item_types))
+            )
+        elif isinstance(variant, inspect.DictType):
+            yield from ((path, {"a": item}) for path, item in extremes(variant.value_type, known))
             yield from (((), {text: "a"}) for text in _ODD_TEXTS)
         else:
-            yield from (((), value) for value in _scalars(one, usual))
+            yield from (((), value) for value in _scalars(variant, usual))
 
 
 def _scalars(type_: Any, usual: Any) -> list[Any]:

@@ -10,5 +10,5 @@ def manual_table(heading: str = "") -> dict[str, dict[str, str]]:
     text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", (REPOSITORY / "docs/procedures.md").read_text())
     start = text.index("| procedure |", text.index(heading))
     lines = text[start:].partition("\n\n")[0].replace("`", "").splitlines()
-    (_, *stores), _, *rows = [[it.strip() for it in line.split("|")[1:-1]] for line in lines]
+    (_, *stores), _, *rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
     return {name: dict(zip(stores, cells, strict=True)) for name, *cells in rows}

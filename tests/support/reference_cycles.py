@@ -14,7 +14,7 @@ def no_cyclic_garbage(package: str) -> Iterator[None]:
     try:
         yield
         gc.collect()
-        names = {f"{type(it).__module__}.{type(it).__name__}" for it in gc.garbage}
+        names = {f"{type(item).__module__}.{type(item).__name__}" for item in gc.garbage}
     finally:
         gc.set_debug(0)
         gc.garbage.clear()

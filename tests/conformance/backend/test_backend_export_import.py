@@ -108,7 +108,7 @@ async def move(source: str, target: str, random: Random, steps: int) -> None:
         state = await exported(one)
         await set_clock(other, await one.ask(queries.Time()))
         await other.backend.import_state(state)
-        assert (await exported(other)).said == state.said
+        assert (await exported(other)).state_digest == state.state_digest
         assert await view(other) == await view(one)
         # Both continue identically, except for random choices.
         ids = ("n1", "n2")
@@ -168,7 +168,7 @@ async def test_import_keeps_order_integer_ids_leases_and_cached_outcomes(
         first = await one.do(keyed)
         state = await exported(one)
         await other.backend.import_state(state)
-        assert (await exported(other)).said == state.said
+        assert (await exported(other)).state_digest == state.state_digest
         assert await other.do(keyed) == first
         assert await other.do(claim("/fifo", key="claim", fingerprint=b"m")) == held
         (row,) = await other.ask(queries.Tasks("", "", ("f0",), 1, omit_values=False))
@@ -236,7 +236,7 @@ async def test_abandon_import_fails_without_unfinished_import(subject: Subject) 
 async def test_import_rejects_digest_mismatch(subject: Subject) -> None:
     state = Cut([[(QUEUE, "/a", 1, False), (READY, 1, ROW)]])
     state.seq = 1
-    state.said = "0" * 32
+    state.state_digest = "0" * 32
     with pytest.raises(BackendError, match="the digest of the imported data is") as refused:
         await subject.backend.import_state(state)
     assert refused.value.code == "import_refused"
@@ -276,7 +276,7 @@ class _Broken(Cut):
 
 def broken(state: Cut) -> _Broken:
     other = _Broken([], state.id)
-    other.seq, other.cut, other.said = state.seq, state.cut, state.said
+    other.seq, other.cut, other.state_digest = state.seq, state.cut, state.state_digest
     return other
 
 
@@ -295,7 +295,7 @@ async def test_import_of_truncated_file_stays_visibly_unfinished(subject: Subjec
         await subject.backend.import_state(broken(state))
     await leaves_nothing_that_looks_whole(subject)
     await subject.backend.import_state(state)
-    assert (await exported(subject)).said == state.said
+    assert (await exported(subject)).state_digest == state.state_digest
 
 
 @pytest.mark.asyncio
@@ -305,7 +305,7 @@ async def test_import_of_same_file_resumes(subject: Subject) -> None:
     with pytest.raises(LookupError):
         await subject.backend.import_state(broken(state))
     await subject.backend.import_state(state)
-    assert (await exported(subject)).said == state.said
+    assert (await exported(subject)).state_digest == state.state_digest
     assert len((await subject.do(claim("/a", limit=1_000))).tasks) == 1_000
 
 
@@ -318,13 +318,13 @@ async def test_unfinished_import_survives_power_cut(durable: Subject) -> None:
     await durable.cut_power()
     await durable.backend.import_state(state)
     await durable.cut_power()
-    assert (await exported(durable)).said == state.said
+    assert (await exported(durable)).state_digest == state.state_digest
 
 
 @pytest.mark.asyncio
 async def test_export_is_point_in_time(subject: Subject) -> None:
     await several_parts(subject)
-    expected = (await exported(subject)).said
+    expected = (await exported(subject)).state_digest
     records, met = [], 0
     async for some in subject.backend.export():
         records += some
@@ -332,8 +332,8 @@ async def test_export_is_point_in_time(subject: Subject) -> None:
         if met % 10 == 1:
             await subject.do(claim("/a", limit=20))
             await subject.do(modify(inserts=[op.Insert("/new", f"new{met}")]))
-    assert Cut([records]).said == expected
-    assert (await exported(subject)).said != expected
+    assert Cut([records]).state_digest == expected
+    assert (await exported(subject)).state_digest != expected
 
 
 @pytest.mark.asyncio
@@ -359,7 +359,7 @@ async def test_import_keeps_docs_and_locks(source: str, target: str) -> None:
         state = await exported(one)
         assert (state.counts["docs"], state.counts["doc_sets"]) == (300, 4)
         await other.backend.import_state(state)
-        assert (await exported(other)).said == state.said
+        assert (await exported(other)).state_digest == state.state_digest
         query = queries.Docs("/ns", (), None, "", "", 1_000, omit_values=False)
         assert await other.ask(query) == await one.ask(query)
         assert await other.do(claim_set) == held

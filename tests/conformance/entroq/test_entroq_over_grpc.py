@@ -110,7 +110,7 @@ async def test_grpc_long_claim_gets_keepalive_before_proxy_timeout() -> None:
         # Asked as a stream, because this library keeps the headers of other responses until their end.
         waiting = channel.unary_stream("/api.EntroQ/Claim")(claim().SerializeToString())
         await node.until_waiting()
-        node.look_at_connections(later_s=30)
+        node.sweep_connections(later_s=30)
         assert ("entroq-protocol", "1") in tuple(await waiting.initial_metadata())
         await call(channel, "Modify", inserts(1))
         assert [
@@ -127,7 +127,7 @@ async def test_grpc_call_ending_during_ping_does_not_affect_others() -> None:
         await node.until_waiting(2)
         (connection,) = node.server._limits._served
         connection.data_received(RstStreamFrame(1, ErrorCodes.CANCEL).serialize())
-        node.look_at_connections(later_s=30)
+        node.sweep_connections(later_s=30)
         await node.until_waiting(1)
         await call(channel, "Modify", inserts(1))
         assert (await other).task.version == 1
@@ -218,7 +218,7 @@ async def test_grpc_closes_connection_without_token(tmp_path: Path) -> None:
         (connection,) = node.server._limits._served
         connection.pause_writing()
         connection.resume_writing()
-        node.look_at_connections(later_s=100)
+        node.sweep_connections(later_s=100)
         await peer.end()
         await node.until_served(0)
 

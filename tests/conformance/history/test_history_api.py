@@ -14,7 +14,7 @@ import pytest_asyncio
 from msgspec import UNSET, Raw, UnsetType
 from tests.support.in_process.backend_subjects import NodeOverPostgres
 from tests.support.in_process.shard_pair import client_of
-from tests.support.postgres.nodes import person_at
+from tests.support.postgres.nodes import connection_to
 from tests.support.postgres.server import fresh_schema, shared_server
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
@@ -314,7 +314,7 @@ async def test_postgres_history_stores_each_record_once_for_all_nodes() -> None:
 
 
 async def test_postgres_history_does_not_cover_entries_that_the_database_has_lost() -> None:
-    async with fresh_schema(shared_server()) as database, person_at(database) as person:
+    async with fresh_schema(shared_server()) as database, connection_to(database) as person:
         node = NodeOverPostgres(shared_server(), database)
         history = History(node.backend, node.backend.history_tables())
         async with served(node.backend, history, node.pass_ms) as site:

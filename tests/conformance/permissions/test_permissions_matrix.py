@@ -248,7 +248,7 @@ async def test_verb_enforces_its_permission_rule(
     monkeypatch.setattr("raftq_cluster.service.events.window.MIN_BATCH", 1_000)
     serving, how, _, _ = PROTOCOLS[protocol]
     tokens = Tokens(tmp_path, other=["all:*"])
-    is_quiet = any(not requirement.is_told for requirement in rule.requirements)
+    is_quiet = any(not requirement.is_named for requirement in rule.requirements)
     async with serving(tokens, how) as (node, ask_any):
 
         async def ask(place: str) -> str:
@@ -267,7 +267,7 @@ async def test_verb_enforces_its_permission_rule(
             if requirement is None:
                 assert "this needs the permission" not in answer
                 assert not is_quiet or answer != before, f"{permissions} find nothing"
-            elif requirement.is_told or "read" in permissions:
+            elif requirement.is_named or "read" in permissions:
                 queue = re.escape(placed(requirement.on, place))
                 assert re.search(
                     f"the permission ({requirement.permission}) on queue {queue}", answer
@@ -312,7 +312,7 @@ async def test_sqs_action_enforces_its_permission_rule(tmp_path: Path, action: s
                 assert answer.status == (200 if rule.requirements else 404), (permissions, answer)
                 assert b"SenderFault" not in answer.body
                 assert action != "ListQueues" or names["Q"] in answer.body.decode()
-            elif requirement.is_told:
+            elif requirement.is_named:
                 expected = f"the permission ({requirement.permission}) on queue /sqs/{names[requirement.on]}"
                 assert re.search(expected, answer.body.decode()), (permissions, answer)
             else:

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import closing
 
 import pytest
-from tests.support.postgres.nodes import person_at, until
+from tests.support.postgres.nodes import connection_to, until
 
 from raftq_cluster.backends.postgres.connections import Database, connect
 from raftq_cluster.backends.postgres.driver import ServerError
@@ -32,7 +32,7 @@ async def test_fetch_transfers_more_than_the_socket_buffers(database: Database) 
 async def test_fetch_that_is_cancelled_sends_no_cancel_request(database: Database) -> None:
     """The request would end a commit's wait for its standby, and other nodes would see an unreplicated entry."""
     table, connection = f"{database.schema}.permission", await connect(database)
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         async with person.transaction():
             await person.execute(f"LOCK TABLE {table}")
             insert = asyncio.create_task(connection.fetch(f"INSERT INTO {table} VALUES ('r', '*')"))

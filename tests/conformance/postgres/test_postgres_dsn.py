@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.postgres.cutting_proxy import CuttingProxy
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.server import shared_server
 
 from raftq_cluster.backends.postgres import connections
@@ -84,5 +84,5 @@ async def test_connect_retries_a_refusing_address_while_another_is_silent(silent
 
 async def test_connections_of_a_node_have_its_name(database: Database) -> None:
     sql = "SELECT count(*) >= 2 FROM pg_stat_activity WHERE application_name = 'raftqd n7'"
-    async with node_over(database, node_id="n7"), person_at(database) as person:
+    async with node_over(database, node_id="n7"), connection_to(database) as person:
         await until(lambda: person.fetchval(sql))

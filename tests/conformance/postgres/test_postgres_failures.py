@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
 from tests.support.postgres.cutting_proxy import CuttingProxy
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.server import PostgresServer, shared_server
 from tests.support.state_machine.task_table import claim, header, modify
 
@@ -55,7 +55,7 @@ async def test_append_loses_nothing_when_server_process_is_terminated(
     async with (
         node_over(database) as one,
         node_over(database) as two,
-        person_at(database) as person,
+        connection_to(database) as person,
     ):
         is_over = False
         inserted: list[str] = []
@@ -157,7 +157,7 @@ async def test_stop_with_unknown_outcome_needs_no_database(
 
 async def test_stop_during_a_heartbeat_deletes_the_member_row(database: Database) -> None:
     members = f"SELECT FROM {database.schema}.member"
-    async with person_at(database) as person, person.transaction():
+    async with connection_to(database) as person, person.transaction():
         await person.execute(f"LOCK TABLE {database.schema}.rejected")  # which a heartbeat reads
         async with node_over(database):
             await until(lambda: person.fetch("SELECT FROM pg_locks WHERE NOT granted"))
@@ -183,7 +183,7 @@ async def test_claim_failed_for_silent_database_gets_no_second_response(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a connection would count one request less than it has, and a waiting claim would give its place back twice."""
-    async with node_over(database) as subject, person_at(database) as person:
+    async with node_over(database) as subject, connection_to(database) as person:
         await subject.do(op.Tick())  # so that the claim does not join the first entry of the node
         told: list[Any] = []
         async with person.transaction():
@@ -208,7 +208,7 @@ async def test_node_reloads_after_log_was_compacted_past_it(
         new = asyncio.ensure_future(asleep.do(insert("new")))  # in the next entry
         monkeypatch.setattr(snapshots, "REPLAY_S", 0.0)
         number = 0
-        async with person_at(database) as person:
+        async with connection_to(database) as person:
             while not await person.fetchval(f"SELECT max(index) FROM {database.schema}.snapshot"):
                 number += 1
                 await awake.do(insert(f"n{number}"))
@@ -232,7 +232,7 @@ async def test_append_resent_after_lost_commits_is_not_applied_twice(
         return await load(*arguments)
 
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
-    async with node_over(behind(database, proxy)) as asleep, person_at(database) as person:
+    async with node_over(behind(database, proxy)) as asleep, connection_to(database) as person:
         for number in range(20):
             await asleep.do(insert(f"lost{number}"))
         proxy.cut_after(b"the-task", permanently=True)
@@ -301,7 +301,7 @@ async def test_snapshot_left_to_other_node_keeps_last_write_duration(
 ) -> None:
     writer = snapshots.SnapshotWriter(Primary(database))
     writer._last_write_s = 20.0
-    async with person_at(database) as other, other.transaction():
+    async with connection_to(database) as other, other.transaction():
         assert await other.fetchval(snapshots._LOCK.format(schema=database.schema))
         await writer._write(Machine().snapshot(), 1, snapshots.START)
     assert writer._last_write_s == 20.0

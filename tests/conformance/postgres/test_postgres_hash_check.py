@@ -4,7 +4,7 @@ from uuid import UUID
 
 import pytest
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify
 
@@ -90,7 +90,7 @@ async def test_nodes_agree_after_import_and_start_from_snapshot(database: Databa
 async def test_node_ignores_hash_of_lost_entry_with_same_index(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with node_over(database, node_id="dead") as dead, person_at(database) as person:
+    async with node_over(database, node_id="dead") as dead, connection_to(database) as person:
         await dead.do(backlog("a"))
         index = dead.backend.status().index
         sql = f"SELECT FROM {database.schema}.member WHERE applied = $1"

@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import PlainNode, node_over, person_at, until
+from tests.support.postgres.nodes import PlainNode, connection_to, node_over, until
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify
 
@@ -39,7 +39,7 @@ SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE $1 AND p
 
 @pytest_asyncio.fixture
 async def person(database: Database) -> AsyncIterator[asyncpg.Connection]:
-    async with person_at(database) as connection:
+    async with connection_to(database) as connection:
         yield connection
 
 
@@ -52,7 +52,7 @@ async def app(database: Database, person: asyncpg.Connection) -> AsyncIterator[a
         f"INSERT INTO {name}.permission VALUES ('{role}', '/mail/*', false), ('{role}', '/shop/*', true),"
         " ('a role that was dropped', '*', true)"
     )
-    async with person_at(database) as connection:
+    async with connection_to(database) as connection:
         await connection.execute(f"SET ROLE {role}")
         yield connection
     await person.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
@@ -126,7 +126,7 @@ async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, perso
     monkeypatch.setattr(inbox, "MAX_TASKS", 1)
     admit, logged = SqlInsertValidator(Limits()), []
     reader, log = inbox.Inbox(admit), LogConnection(Primary(database), NEWEST)
-    async with person_at(database) as client, node_over(database) as idle:
+    async with connection_to(database) as client, node_over(database) as idle:
         load = idle.backend.load()
         await idle.backend.stop()
         await client.execute("BEGIN")
@@ -171,7 +171,7 @@ async def test_sweep_steps_over_rows_of_an_open_transaction_in_batches(
 
     async with node_over(database) as idle:
         load = idle.backend.load()
-    async with person_at(database) as client, client.transaction():
+    async with connection_to(database) as client, client.transaction():
         await person.execute(add_rows, [1_001, 0, -(10**6)])  # the last is from a faster clock
         await client.execute(add_rows, range(1, 1_001))
         while len(keys) < 3:
@@ -232,7 +232,7 @@ async def test_lock_of_another_transaction_delays_only_the_tasks_that_it_covers(
         f"""INSERT INTO {name}.rejected (key, reason, role, task, value)
         SELECT int8send(n), '', current_user, '', '' FROM generate_series(1, 10000) n"""
     )
-    async with node_over(database) as node, person_at(database) as locker:
+    async with node_over(database) as node, connection_to(database) as locker:
         with monkeypatch.context() as patch:
             patch.setattr(node.backend, "_accepts_inbox", lambda: False)
             await node.do(op.Tick())  # a pass that has begun is over

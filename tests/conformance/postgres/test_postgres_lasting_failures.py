@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from psycopg.conninfo import make_conninfo
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.task_table import claim, modify
 
 from raftq_cluster.backends import lasting_failure, readiness
@@ -33,7 +33,7 @@ async def person(database: Database, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
     monkeypatch.setattr(snapshots, "RETRY_S", 0.02)
     name = database.schema
-    async with person_at(database) as connection:
+    async with connection_to(database) as connection:
         await connection.execute(
             f"CREATE ROLE {name} LOGIN; GRANT ALL ON SCHEMA {name} TO {name};"
             f" GRANT ALL ON ALL TABLES IN SCHEMA {name} TO {name}; SET search_path = {name}"

@@ -1,7 +1,7 @@
 """The marker that a new connection logs before its first batch."""
 
 import pytest
-from tests.support.postgres.nodes import person_at
+from tests.support.postgres.nodes import connection_to
 
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
@@ -43,6 +43,6 @@ async def test_lagging_node_does_not_mistake_old_marker_for_its_own(
     database: Database,
 ) -> None:
     assert await append_over_new_connection(database) == [OUTAGE]
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         await person.execute(COPY_FIRST_ENTRY.format(database.schema), MAX_ROWS + 1)
     assert (await append_over_new_connection(database))[MAX_ROWS + 1 :] == [OUTAGE]

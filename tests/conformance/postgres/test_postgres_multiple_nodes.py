@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
 from tests.support.postgres.backends import postgres_backend
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, header, modify
@@ -169,7 +169,7 @@ async def test_postgres_backend_holds_the_inbox_until_an_import_has_ended(
     table.insert("/a", "imported")
     begin, *rest = cut(table.machine).steps()
     everything = queries.Tasks("/a", "", (), 10, omit_values=True)
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await node.do(begin)
         await insert_in_own_transaction(person, "/a", 1, id="meanwhile", schema=database.schema)
         for step in rest:

@@ -9,7 +9,7 @@ from typing import Any, Final
 import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import node_over, person_at
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.state_machine.task_table import START_MS, claim, modify
 
 from raftq_cluster.backends.postgres import backend
@@ -76,7 +76,7 @@ async def test_lease_outlasts_each_late_append(lease):
 
 
 async def test_lease_outlasts_a_late_append_of_sql_inserts_on_every_node(lease, database):
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         await person.execute(f"SELECT {database.schema}.insert('/b', '1')")
     lease.append_delays_ms = iter([OUTAGE_MS])
     await lease.node.ask(Time())

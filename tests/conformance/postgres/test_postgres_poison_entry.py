@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.processes.poisoned_raftqd import raise_on_poison_tasks
 from tests.support.virtual.raft_operations import put
 
@@ -32,7 +32,7 @@ async def ids_in(subject: Subject) -> set[str]:
 
 
 async def insert_by_sql(database: Database, queue: str, id_: str) -> None:
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         await person.execute(f"SELECT {database.schema}.insert($1, '1', $2)", queue, id_)
 
 
@@ -76,7 +76,7 @@ async def test_recover_keeps_the_other_sql_inserts_of_a_poison_entry(
 ) -> None:
     raise_on_poison_tasks(monkeypatch)
     fatal: list[str] = []
-    async with node_over(database, on_fatal=fatal.append), person_at(database) as person:
+    async with node_over(database, on_fatal=fatal.append), connection_to(database) as person:
         insert = f"{database.schema}.insert"
         await person.execute(
             f"SELECT {insert}('/q', '1', 'a'), {insert}('/poison', '1', 'x'), {insert}('/q', '1', 'b')"
@@ -104,7 +104,7 @@ async def test_recover_exports_the_inbox_too_and_leaves_the_log(
 async def test_recover_refuses_while_a_node_runs_and_fences_one_that_it_cannot_see(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with node_over(database, node_id="healthy") as healthy, person_at(database) as person:
+    async with node_over(database, node_id="healthy") as healthy, connection_to(database) as person:
         old_state = healthy.backend._machine
         raise_on_poison_tasks(monkeypatch, lambda state: state is not old_state)
         message = await poison(database)
@@ -122,7 +122,7 @@ async def test_recover_refuses_while_a_node_runs_and_fences_one_that_it_cannot_s
 async def test_replace_log_refuses_a_log_that_has_grown_since_the_replay(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         with monkeypatch.context() as patch:
             raise_on_poison_tasks(patch)
             await poison(database)

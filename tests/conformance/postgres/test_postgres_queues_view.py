@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq_cluster.backends.postgres import maintenance
@@ -22,7 +22,7 @@ def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def until_view_is(database: Database, *rows: tuple[Any, ...]) -> None:
     sql = f"SELECT name, ready, claimed, delayed FROM {database.schema}.queues ORDER BY name"
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
 
         async def is_equal() -> bool:
             return tuple(map(tuple, await person.fetch(sql))) == rows
@@ -45,7 +45,7 @@ async def test_view_follows_requests_time_and_a_change_of_nodes(database: Databa
 
 async def test_view_shows_batch_that_becomes_due_without_a_log_entry(database: Database) -> None:
     now_ms, sql = NOW_MS, f"SELECT least(claimable, demand) FROM {database.schema}.queues"
-    async with node_over(database, clock=lambda: now_ms) as node, person_at(database) as person:
+    async with node_over(database, clock=lambda: now_ms) as node, connection_to(database) as person:
         await node.do(configure("/a")._replace(batch_size=2, batch_wait_ms=5_000))
         await node.do(modify(inserts=[op.Insert("/a", "a")]))
         await until_view_is(database, ("/a", 1, 0, 0))
@@ -57,7 +57,7 @@ async def test_view_shows_batch_that_becomes_due_without_a_log_entry(database: D
 async def test_publish_writes_only_changes_and_repairs_lost_ones(database: Database) -> None:
     table = f"{database.schema}.queue_stats"
     versions = f"SELECT q.xmin::text, version FROM {table} q, {table}_version"
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await node.do(modify(inserts=[op.Insert("/a", "a")]))
         await until_view_is(database, ("/a", 1, 0, 0))
         before = await person.fetch(versions)
@@ -76,7 +76,7 @@ async def test_publish_writes_only_changes_and_repairs_lost_ones(database: Datab
 
 async def test_view_needs_no_privilege_on_a_table(database: Database) -> None:
     name = database.schema
-    async with node_over(database, clock=lambda: NOW_MS) as node, person_at(database) as person:
+    async with node_over(database, clock=lambda: NOW_MS) as node, connection_to(database) as person:
         await node.do(modify(inserts=[op.Insert("/a", "a")]))
         await until_view_is(database, ("/a", 1, 0, 0))
         await person.execute(

@@ -5,7 +5,7 @@ import logging
 from typing import Any
 
 import pytest
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.task_table import modify
 
 from raftq_cluster.backends import start_progress
@@ -60,7 +60,7 @@ async def test_append_that_waits_is_ended_by_the_server(
     log._connection._set_timeouts = log._connection._set_timeouts.replace("5600", "80")
     if listens:
         await log._fetch("SET statement_timeout = 80")
-    async with person_at(database) as person, person.transaction():
+    async with connection_to(database) as person, person.transaction():
         await person.execute(lock.format(database.schema))
         with pytest.raises(ServerError, match="statement timeout"):
             await log.append(START, Batch([], [], 0), None, None)
@@ -70,7 +70,7 @@ async def test_open_names_the_process_that_holds_the_lock(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Database, "server_timeout_ms", 0)
-    async with person_at(database) as person, person.transaction():
+    async with connection_to(database) as person, person.transaction():
         await person.execute(f"SELECT {database.schema}.lock_log()")
         with pytest.raises(StartError, match=f"process {person.get_server_pid()} holds the lock"):
             await LogConnection(Primary(database), NEWEST).open()
@@ -83,7 +83,7 @@ async def test_log_is_bounded_in_bytes_while_the_queue_is_empty(
     monkeypatch.setattr(snapshots, "LOG_BYTES", 300_000)
     monkeypatch.setattr(snapshots, "BYTES_KEPT", 200_000)
     size = f"SELECT sum(octet_length(entry)) FROM {database.schema}.log"
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         for number in range(20):
             await node.do(insert(f"t{number}", 100_000))
             await node.do(modify(deletes=[op.Target(f"t{number}", 0)]))
@@ -123,7 +123,7 @@ async def test_snapshot_is_written_and_loaded_in_bounded_parts(
     monkeypatch.setattr(snapshots, "MAX_PART_BYTES", 1_300)
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
     parts = f"SELECT count(DISTINCT index), count(*), max(octet_length(records)) FROM {database.schema}.snapshot"
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await node.run(*[insert(f"t{number}", 500) for number in range(50)])
         for _ in range(2):  # the second snapshot replaces the first
             node.backend._snapshots.request()
@@ -154,7 +154,7 @@ async def test_slow_start_reports_its_snapshot_and_its_replay(
 
 async def test_running_node_accepts_a_server_with_another_identity(database: Database) -> None:
     """After pg_upgrade or a restore, the last entry is from a server with any system identifier and timeline."""
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await node.do(insert("before"))
         await person.execute(f"UPDATE {database.schema}.log SET server = '1/00000009/1', epoch = 1")
         assert isinstance(await node.do(insert("after")), Modified)
@@ -162,7 +162,7 @@ async def test_running_node_accepts_a_server_with_another_identity(database: Dat
 
 
 async def test_status_names_the_cause_of_an_outage(database: Database) -> None:
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await node.do(insert("x"))
         await person.execute(f"UPDATE {database.schema}.log SET epoch = epoch - 1")
         await until(lambda: "another server has taken over" in node.backend.status().outage)

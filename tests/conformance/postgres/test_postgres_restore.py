@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 import structlog
 from tests.support.postgres.backends import postgres_backend
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.server import shared_server
 from tests.support.state_machine.task_table import claim, modify
 
@@ -30,7 +30,7 @@ FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid WHERE relnamespace = to_regna
 async def own(database: Database) -> AsyncIterator[Database]:
     """A schema that the test may drop."""
     own = database._replace(schema=f"{database.schema}_restored")
-    async with person_at(own) as person:
+    async with connection_to(own) as person:
         await person.execute(schema.script(own.schema))
         yield own
         await person.execute(f"DROP SCHEMA {own.schema} CASCADE")
@@ -42,7 +42,7 @@ async def test_nodes_wait_until_a_restore_has_finished(own, listens, monkeypatch
     server, own = shared_server(), own._replace(listens=listens)
     restore = ("pg_restore", "--exit-on-error", "--dbname", own.dsn, "dump")
     task = op.Insert("/a", "x", value=b"dumped", encoding=op.BYTES)
-    async with node_over(own, spills_all=True) as running, person_at(own) as person:
+    async with node_over(own, spills_all=True) as running, connection_to(own) as person:
         await running.do(modify(inserts=[task]))
         await running.ask(queries.Time())  # comes after the value has moved
         # These calls block the event loop, so the running node keeps its connections and sees no missing table.
@@ -68,7 +68,7 @@ async def test_nodes_wait_until_a_restore_has_finished(own, listens, monkeypatch
 
 
 async def test_check_server_notices_each_missing_primary_key_and_trigger(database):
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         for (drop,) in await person.fetch(CONSTRAINTS, database.schema):
             await person.execute(f"BEGIN; {drop}")
             with pytest.raises(Exception, match=UNFINISHED):
@@ -77,7 +77,7 @@ async def test_check_server_notices_each_missing_primary_key_and_trigger(databas
 
 
 async def test_running_node_refuses_the_schema_of_another_cluster(own):
-    async with node_over(own) as node, person_at(own) as person:
+    async with node_over(own) as node, connection_to(own) as person:
         await node.do(op.Tick())
         await person.execute(f"DROP SCHEMA {own.schema} CASCADE; {schema.script(own.schema)}")
         await until(lambda: "belongs to another cluster" in node.backend.status().outage)

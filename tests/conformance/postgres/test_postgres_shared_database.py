@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
 from tests.support.postgres.backends import postgres_backend
-from tests.support.postgres.nodes import node_over, person_at
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.state_machine.task_table import claim, modify
 
 from raftq.postgres import insert as insert_in_own_transaction
@@ -45,7 +45,7 @@ async def test_node_tolerates_publication_for_all_tables(
 ) -> None:
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
     name = f"{database.schema}_all"
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await person.execute(f"CREATE PUBLICATION {name} FOR ALL TABLES")
         try:
             await insert_in_own_transaction(person, "/a", 1, id="own", schema=database.schema)
@@ -63,7 +63,7 @@ async def test_node_tolerates_publication_for_all_tables(
 
 
 async def test_open_transaction_with_same_id_does_not_block_node(database: Database) -> None:
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         transaction = person.transaction()
         await transaction.start()
         await insert_in_own_transaction(person, "/a", 7, id="order-7", schema=database.schema)
@@ -79,7 +79,7 @@ async def test_open_transaction_with_same_id_does_not_block_node(database: Datab
 async def test_restored_database_continues_and_takes_each_insert_once(
     database: Database, xid: int
 ) -> None:
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         async with node_over(database) as node:
             await insert_in_own_transaction(person, "/a", 1, id="taken", schema=database.schema)
             assert [row.id for row in (await node.do(claim("/a"))).tasks] == ["taken"]
@@ -101,7 +101,7 @@ async def test_deleted_log_tail_is_rolled_back_on_all_nodes(
     async with (
         node_over(database) as one,
         node_over(database) as two,
-        person_at(database) as person,
+        connection_to(database) as person,
     ):
         await one.do(limit)
         for id_ in "abc":
@@ -122,14 +122,14 @@ async def test_start_rejects_log_with_gap(database: Database) -> None:
         for id_ in "abc":
             await node.do(insert(id_))
         last = node.backend.status().index
-    async with person_at(database) as person:
+    async with connection_to(database) as person:
         await person.execute(f"DELETE FROM {database.schema}.log WHERE index = {last - 1}")
     with pytest.raises(StartError, match=f"entry {last - 1} is missing in the table"):
         await postgres_backend(database).start()
 
 
 async def test_truncated_tables_become_empty_store(database: Database) -> None:
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         await node.do(insert("x"))
         await person.execute(f"TRUNCATE {database.schema}.log, {database.schema}.snapshot")
         assert await ids_in(node) == []

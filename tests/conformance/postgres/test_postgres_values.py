@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends.api import BackendError
@@ -26,7 +26,7 @@ ALL = queries.Tasks("/a", "", (), 99, omit_values=False)
 async def person(database: Database, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     monkeypatch.setattr(notifications, "HEARTBEAT_S", 0.02)
     monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
-    async with person_at(database) as connection:
+    async with connection_to(database) as connection:
         await connection.execute(f"SET search_path = {database.schema}")
         yield connection
 

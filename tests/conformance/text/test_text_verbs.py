@@ -298,7 +298,7 @@ async def test_task_watches_do_not_block_pipeline() -> None:
         assert {reply.rid for reply in replies} == {*range(2 * MAX_CONCURRENT_QUERIES), 100}
         assert {json.loads(reply.body).get("version", 1) for reply in replies} == {1}
         await caller.send(1, "task", waiting | {"newer_than": 1})
-        await peer.hang_up_sending()
+        await peer.half_close()
         assert problem(await caller.reply()).code == "unavailable"
 
 

@@ -14,7 +14,7 @@ import asyncpg
 import pytest
 from tests.support.in_process.backend_subjects import Subject
 from tests.support.postgres.cutting_proxy import CuttingProxy
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import FAST, PostgresServer, find_binaries
 from tests.support.postgres.standby import PostgresPair
@@ -74,7 +74,7 @@ def init(dsn: str, folder: Path) -> Database:
 
 
 async def execute(dsn: str, sql: str, *values: Any) -> None:
-    async with person_at(Database(dsn)) as person:
+    async with connection_to(Database(dsn)) as person:
         await person.execute(sql, *values)
 
 
@@ -194,7 +194,7 @@ async def test_restore_without_system_identifier_delivers_each_task_once(
 
 async def test_large_transaction_arrives_while_other_clients_continue(server, tmp_path):
     count, database = int(1_000_000 * SCALE), init(server.dsn, tmp_path)
-    async with node_over(database) as node, person_at(database) as old, old.transaction():
+    async with node_over(database) as node, connection_to(database) as old, old.transaction():
         await old.execute("SELECT txid_current()")  # keeps the deleted rows from being removed
         inserting = asyncio.create_task(execute(server.dsn, _BACKFILL, count))
         others, slowest_s, began_s = 0, 0.0, time.monotonic()
@@ -214,7 +214,7 @@ async def test_large_transaction_arrives_while_other_clients_continue(server, tm
 
 async def test_log_stays_small_while_large_tasks_pass_through(server, tmp_path):
     database, value, largest = init(server.dsn, tmp_path), os.urandom(900_000), 0
-    async with node_over(database) as node, person_at(database) as person:
+    async with node_over(database) as node, connection_to(database) as person:
         for number in range(max(200, int(1_500 * SCALE))):
             (row,) = (await node.do(insert(f"t{number}", value))).inserted
             await node.do(modify(deletes=[op.Target(row.id, row.version)]))
@@ -229,7 +229,7 @@ async def test_lost_standby_leaks_no_connections_and_is_named(tmp_path):
     async with (
         PostgresPair(is_synchronous=True) as pair,
         node_over(pair.place) as node,
-        person_at(pair.place) as person,
+        connection_to(pair.place) as person,
     ):
         assert isinstance(await node.do(insert("before")), Modified)
         pair.cut_off()
@@ -319,7 +319,7 @@ async def test_tables_stop_growing_under_steady_load(server, tmp_path):
     async with (
         node_over(database) as one,
         node_over(database) as two,
-        person_at(database) as person,
+        connection_to(database) as person,
     ):
         for _ in range(200):
             await one.do(new_tasks())

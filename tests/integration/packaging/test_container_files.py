@@ -47,7 +47,7 @@ def test_image_and_chart_have_project_version(compose):
 def test_dockerfile_last_stage_has_no_run_and_no_root():
     dockerfile = Dockerfile()
     assert "RUN" not in {one.word for one in dockerfile.stages[-1]}
-    uid, gid = dockerfile.said("USER").split(":")
+    uid, gid = dockerfile.value_of("USER").split(":")
     assert int(uid) > 1_000
     assert int(gid) > 1_000
     assert f"--chown={uid}:{gid} /data {dockerfile.env['RAFTQ_DATA_DIR']}" in str(

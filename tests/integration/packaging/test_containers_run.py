@@ -116,7 +116,7 @@ def test_dockerfile_builds_and_node_behaves_as_pid_1(tmp_path):
         (node,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         status = Path(f"/proc/{node}/status").read_text()
         assert re.search(r"^NSpid:\t\d+\t1$", status, re.MULTILINE), "it is process 1 of its own"
-        os.kill(int(node), signal.Signals[dockerfile.said("STOPSIGNAL")])
+        os.kill(int(node), signal.Signals[dockerfile.value_of("STOPSIGNAL")])
         assert process.wait(PATIENCE_S) == 0
     asked = run([str(programs / health), *words], env, tmp_path)
     assert asked.returncode == 1

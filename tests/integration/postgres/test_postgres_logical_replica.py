@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 import pytest_asyncio
 from tests.support.postgres.logical import ROLE, admin_dsn, logical_server, node_dsn, run_sql
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.server import PostgresServer
 from tests.support.state_machine.task_table import claim, modify
 
@@ -106,6 +106,6 @@ async def test_node_ignores_a_subscription_to_other_tables(green):
 async def test_check_server_passes_if_a_catalog_is_unreadable(green):
     catalogs = ("pg_subscription", "pg_subscription_rel", "pg_stat_subscription", "pg_database")
     for catalog in catalogs:
-        async with person_at(Database(admin_dsn(green))) as person:  # its end rolls back
+        async with connection_to(Database(admin_dsn(green))) as person:  # its end rolls back
             await person.execute(f"BEGIN; REVOKE SELECT ON {catalog} FROM public; SET ROLE {ROLE}")
             assert await person.fetchval("SELECT raftq.check_server(NULL, NULL, 0)")

@@ -79,17 +79,21 @@ async def work_until(cluster: Cluster, states: dict[str, str]) -> None:
 async def traces_of(client: raftq.AsyncClient, shop: str) -> dict[str, list[Any]]:
     """Return what unfiltered listings show of a shop."""
     tasks = [task for queue in await client.queues() for task in await client.tasks(queue.name)]
-    tasks = sorted((it for it in tasks if it.group == shop), key=lambda it: it.id)
+    tasks = sorted((task for task in tasks if task.group == shop), key=lambda task: task.id)
     queues = [function.queue for function in (pull, push, report, check, sync, audit)]
-    groups = [it for queue in queues for it in await client.groups(queue) if it.name == shop]
+    groups = [
+        group for queue in queues for group in await client.groups(queue) if group.name == shop
+    ]
     return {
         "tasks": tasks,
-        "schedules": [it for it in tasks if it.queue == "/shop/raftq-schedules"],
-        "records": [it for it in (await client.search_history()).records if it.group == shop],
-        "workflows": [it for it in await client.workflows() if it.group == shop],
+        "schedules": [task for task in tasks if task.queue == "/shop/raftq-schedules"],
+        "records": [
+            record for record in (await client.search_history()).records if record.group == shop
+        ],
+        "workflows": [flow for flow in await client.workflows() if flow.group == shop],
         "failures": await client.failures(group=shop),
-        "plans": [it for it in groups if it.max_running],
-        "pauses": [it for it in groups if it.code == "paused"],
+        "plans": [group for group in groups if group.max_running],
+        "pauses": [group for group in groups if group.code == "paused"],
     }
 
 

@@ -138,7 +138,7 @@ def written() -> Iterator[tuple[str, Written]]:
                 app.functions[f"/written/{name}{suffix}"] for suffix in ("", "_external", "_update")
             )
             ids = [job.enqueue(value).id, external.enqueue(value).id]
-            args, external_args = (app.client.task(it).value for it in ids)
+            args, external_args = (app.client.task(id_).value for id_ in ids)
             handle: Any = workflow.enqueue()
             jobs.advance()
             schema = handle.read().waits.types["ask"].schema

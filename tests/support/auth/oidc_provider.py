@@ -45,16 +45,16 @@ class SignOn:
         """The secret that its clients must send to the token endpoint."""
         self.renewals: set[str] = set()
         """The valid refresh tokens. Each can be used once."""
-        self._asked: dict[str, dict[str, str]] = {}  # authorization requests, by issued code
+        self._authorizations: dict[str, dict[str, str]] = {}  # requests, by issued code
         self.change_key("k1")
 
     def change_key(self, number: str) -> None:
         self.number, self.key = number, ec.generate_private_key(ec.SECP256R1())
 
     def token(self, **claims: Any) -> str:
-        said = {"iss": self.url, "aud": "raftq", "sub": "17", "exp": self.now_s + LIFE_S}
-        said |= self.claims | claims
-        known = {name: value for name, value in said.items() if value is not None}
+        payload = {"iss": self.url, "aud": "raftq", "sub": "17", "exp": self.now_s + LIFE_S}
+        payload |= self.claims | claims
+        known = {name: value for name, value in payload.items() if value is not None}
         return jwt.encode(known, self.key, "ES256", {"kid": self.number})
 
     def authorize(self, query: str) -> str:
@@ -62,8 +62,8 @@ class SignOn:
         asked = dict(parse_qsl(query))
         answer = {"error": "access_denied", "error_description": self.refuses}
         if not self.refuses:
-            answer = {"code": f"c{len(self._asked)}"}
-            self._asked[answer["code"]] = asked
+            answer = {"code": f"c{len(self._authorizations)}"}
+            self._authorizations[answer["code"]] = asked
         return f"{asked['redirect_uri']}?{urlencode(answer | {'state': asked['state']})}"
 
     def answer(self, _entry: IssuerEntry | None, url: str, form: bytes | None = None) -> bytes:
@@ -98,7 +98,7 @@ class SignOn:
                 return {"error": "invalid_grant"}
             self.renewals.remove(form["refresh_token"])
             return self._tokens(aud=form["client_id"])
-        asked = self._asked.pop(form["code"], None)
+        asked = self._authorizations.pop(form["code"], None)
         digest = sha256(form["code_verifier"].encode()).digest()
         challenge = urlsafe_b64encode(digest).rstrip(b"=").decode()
         if asked is None or (asked["code_challenge"], asked["redirect_uri"], asked["client_id"]) != (

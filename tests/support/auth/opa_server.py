@@ -34,7 +34,8 @@ def decide(question: dict[str, Any]) -> dict[str, Any]:
     is_own = question.get("claimant_id", f"{subject}#").startswith(f"{subject}#")
     parts = [*question.get("queues", ()), *question.get("namespaces", ())]
     return {
-        "allow": is_own and all(is_allowed(part, one) for part in parts for one in part["actions"])
+        "allow": is_own
+        and all(is_allowed(part, action) for part in parts for action in part["actions"])
     }
 
 

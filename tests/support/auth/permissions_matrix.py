@@ -18,7 +18,7 @@ class Requirement(NamedTuple):
 
     permission: str
     on: str = "Q"
-    is_told: bool = True
+    is_named: bool = True
     """Whether the error names the missing permission. If False, a token without ``read`` just finds nothing."""
 
 
@@ -31,7 +31,7 @@ class Rule(NamedTuple):
 
 def sees(request: Any, permission: str = "read") -> Rule:
     """Return the rule of a request that names no queue: it finds only what the token has the permission for."""
-    return Rule(request, (Requirement(permission, is_told=False),))
+    return Rule(request, (Requirement(permission, is_named=False),))
 
 
 def requires(request: Any, permission: str, on: str = "Q") -> Rule:
@@ -42,7 +42,7 @@ def requires(request: Any, permission: str, on: str = "Q") -> Rule:
 TASK: Final = {"id": "T", "version": 0}
 # The permissions for moving the task ``T`` to the queue ``R``. They include ``change`` because ``T`` has a dependent.
 MOVE: Final = (
-    Requirement("delete", is_told=False),
+    Requirement("delete", is_named=False),
     Requirement("insert", "R"),
     Requirement("change"),
 )
@@ -89,7 +89,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
         requires({"doc_depends": [DOC]}, "read"),
         Rule(
             {"completions": [{**TASK, "error": "x"}]},
-            (Requirement("delete", is_told=False), Requirement("insert", "Q/err")),
+            (Requirement("delete", is_named=False), Requirement("insert", "Q/err")),
         ),
     ),
     "modify_and_claim": (
@@ -145,10 +145,10 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "schedule": (requires(SCHEDULE, "read", SCHEDULES),),
     "schedules": (sees({"path": "Q"}),),
-    "rerun": (Rule({"id": "F"}, (Requirement("read", is_told=False), Requirement("insert"))),),
+    "rerun": (Rule({"id": "F"}, (Requirement("read", is_named=False), Requirement("insert"))),),
     "requeue": (
         Rule(
-            {"ids": ["F"]}, (Requirement("delete", "Q/err", is_told=False), Requirement("insert"))
+            {"ids": ["F"]}, (Requirement("delete", "Q/err", is_named=False), Requirement("insert"))
         ),
         Rule(
             {"queue": "Q/err"},

@@ -67,7 +67,7 @@ class JobModel:
         """Return the jobs with this key, and all jobs that wait for them, directly or indirectly."""
         found = [job for job in self.jobs if job.key == key]
         for job in found:
-            found += [one for one in self.jobs if job in one.waits_for and one not in found]
+            found += [other for other in self.jobs if job in other.waits_for and other not in found]
         return found
 
     def _effect(self, job: ModelJob, action: str) -> str:
@@ -93,7 +93,7 @@ class JobModel:
             if old.state not in {"cancelled", FINISHED} and not new.has_ended():
                 for job in self.jobs:
                     if job is not new and job.needs != "result" and old in job.waits_for:
-                        job.waits_for = [new if one is old else one for one in job.waits_for]
+                        job.waits_for = [new if other is old else other for other in job.waits_for]
             if effect == "replaced":
                 self._end(old, GONE)
         return new

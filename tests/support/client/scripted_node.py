@@ -28,9 +28,9 @@ class Call(NamedTuple):
 class HangUp(Exception):  # noqa: N818 - an instruction, not an error
     """Raised by a script to make the node send these final bytes and close the connection."""
 
-    def __init__(self, last_words: bytes = b"") -> None:
+    def __init__(self, final_response: bytes = b"") -> None:
         super().__init__()
-        self.final_response = last_words
+        self.final_response = final_response
 
 
 Script = Callable[[Call], bytes | None]

@@ -31,16 +31,16 @@ def main() -> int:
     options = parser.parse_args()
     if options.workers:
         return crash_workers(options.workers, options.nodes, options.seconds, options.seed)
-    say = sys.stdout.write
-    say(f"{options.rounds} rounds, seed {options.seed}\n")
+    write = sys.stdout.write
+    write(f"{options.rounds} rounds, seed {options.seed}\n")
     sys.stdout.flush()
     began = time.monotonic()
     flags = ("--snapshot-bytes", str(options.snapshot_bytes))
     with tempfile.TemporaryDirectory(prefix="raftq-crash-") as directory:
         rounds = ClusterRounds(Path(directory), options.nodes, options.seed, *flags)
         load = asyncio.run(rounds.run(options.rounds))
-    say("".join(f"{sentence}\n" for sentence in load.findings[:50]))
-    say(f"{options.rounds} faults in {time.monotonic() - began:.0f} s: {load.summary()}\n")
+    write("".join(f"{violation}\n" for violation in load.findings[:50]))
+    write(f"{options.rounds} faults in {time.monotonic() - began:.0f} s: {load.summary()}\n")
     return 1 if load.findings else 0
 
 

@@ -134,16 +134,16 @@ class NodeOverPostgres:
 
     async def restarted(self) -> Node:
         await self.backend.stop()
-        return await self._next_life()
+        return await self._start_new_node()
 
     async def after_power_cut(self) -> Node:
         self._server.crash()
         with patch("raftq_cluster.backends.postgres.backend.REQUEST_TIMEOUT_S", 0.0):
             await self.backend.stop()
         self._server.start()
-        return await self._next_life()
+        return await self._start_new_node()
 
-    async def _next_life(self) -> Node:
+    async def _start_new_node(self) -> Node:
         node = NodeOverPostgres(self._server, self.database, self.now_ms)
         await node.backend.start()
         return node

@@ -56,7 +56,7 @@ class HeldBackend:
         self.is_started = False
         self._memory = MemoryBackend(clock=lambda: self.clock_ms, seed=seed)
         self._waiting: list[tuple[Sequence[Operation], Sink]] = []
-        self._untold: list[Callable[[], None]] = []
+        self._undelivered: list[Callable[[], None]] = []
 
     # --- for the test -------------------------------------------------------------------------
 
@@ -74,9 +74,9 @@ class HeldBackend:
 
     def tell(self) -> None:
         """Deliver the outcomes that were held back, in order."""
-        untold, self._untold = self._untold, []
-        for told in untold:
-            told()
+        undelivered, self._undelivered = self._undelivered, []
+        for deliver in undelivered:
+            deliver()
 
     def kinds(self) -> list[int]:
         """Kinds of the operations submitted so far."""
@@ -114,11 +114,11 @@ class HeldBackend:
         self.set_outage = listener
 
     def on_handoff(self, listener: HandoffListener) -> None:
-        def told(index: int, number: int, claim: op.Claim, outcome: Outcome) -> None:
+        def deliver(index: int, number: int, claim: op.Claim, outcome: Outcome) -> None:
             sink = self._held(lambda index, outcomes: listener(index, number, claim, *outcomes))
             sink(index, [outcome])
 
-        self._memory.on_handoff(told)
+        self._memory.on_handoff(deliver)
 
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         if self.read_failure is not None and not stale:
@@ -190,6 +190,6 @@ class HeldBackend:
             return sink
 
         def hold(index: int, outcomes: Sequence[Outcome]) -> None:
-            self._untold.append(lambda: sink(index, outcomes))
+            self._undelivered.append(lambda: sink(index, outcomes))
 
         return hold

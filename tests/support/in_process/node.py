@@ -96,8 +96,8 @@ async def running(
     async with _opened_store(clock, memory) as backend:
         service = Service(backend, limits, ids)
         await service.start()
-        async with _asked_service(service, clock) as asked:
-            yield RunningNode(backend, service, Authenticator(asked, tokens))
+        async with _entry_service(service, clock) as entry_service:
+            yield RunningNode(backend, service, Authenticator(entry_service, tokens))
         await service.stop()
 
 
@@ -140,7 +140,7 @@ class ServedNode(Generic[S]):
         self.clock.now_ms += ms
         self.service.check_due()
 
-    def look_at_connections(self, *, later_s: float) -> None:
+    def sweep_connections(self, *, later_s: float) -> None:
         """Run the server's check for timed-out connections as if ``later_s`` seconds had passed."""
         self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
 
@@ -153,7 +153,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @asynccontextmanager
-async def _asked_service(service: Service, clock: Callable[[], int]) -> AsyncIterator[Service]:
+async def _entry_service(service: Service, clock: Callable[[], int]) -> AsyncIterator[Service]:
     """Yield the service that clients call: ``service``, or with ``ELSEWHERE`` another shard's that forwards to it."""
     if _current[-1] == ELSEWHERE:
         async with asked_elsewhere(service, clock) as other:
@@ -173,7 +173,7 @@ async def _opened_store(
             yield postgres_backend(database, spills_all=True, node_id=NODE_ID, clock=clock, seed=1)
     elif store == RAFT:
         yield RaftNode(
-            VirtualDisk(), clocks=_HandsOf(clock), node_id=NODE_ID, spill=SPILL_ALL
+            VirtualDisk(), clocks=_DerivedClocks(clock), node_id=NODE_ID, spill=SPILL_ALL
         ).backend
     elif store == CLUSTER:
         cluster = RaftCluster(clock=clock, spill=SPILL_ALL)
@@ -194,7 +194,7 @@ class _CheckingBackend(MemoryBackend):
         super().submit(operations, sink)
 
 
-class _HandsOf(FakeClocks):
+class _DerivedClocks(FakeClocks):
     """Clocks that follow another clock."""
 
     def __init__(self, clock: Callable[[], int]) -> None:

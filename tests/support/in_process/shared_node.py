@@ -58,8 +58,8 @@ class SharedNode:
 
     async def work(self, token: str) -> list[Answer]:
         """Send a typical client's requests, over HTTP and the text protocol. Return the HTTP responses."""
-        http, (text, said) = await self.http_peer(), await self.text_peer(token)
-        assert said == b"1 authed\n"
+        http, (text, reply) = await self.http_peer(), await self.text_peer(token)
+        assert reply == b"1 authed\n"
 
         async def ask(method: str, path: str, document: Any = None) -> Answer:
             return await http.ask(method, path, bearer(token), document=document)
@@ -78,8 +78,8 @@ class SharedNode:
             await ask("POST", "/v1/claim", {"queues": ["/none"], "wait_ms": 1}),
         ]
         deleted = text_call("modify", deletes=[{"id": "w", "version": 2}], idempotency_key="end")
-        said = await text.ask_line(deleted)
-        assert said.startswith(b"7 ok "), said
+        reply = await text.ask_line(deleted)
+        assert reply.startswith(b"7 ok "), reply
         return answers
 
 

@@ -129,7 +129,7 @@ class Peer:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.writer.transport.abort()
 
-    async def hang_up_sending(self) -> None:
+    async def half_close(self) -> None:
         """Half-close the connection."""
         self.writer.write_eof()
 

@@ -27,7 +27,7 @@ class FakeTransport(asyncio.Transport):
         self.has_ended = False  # write_eof was called
         self.peer_is_gone = False  # the peer has disconnected, but the protocol was not notified
         self.was_aborted = False
-        self.knows_half_ends = True  # all real transports but TLS can half-close
+        self.can_half_close = True  # all real transports but TLS can half-close
         self.options = Options()
         self._protocol = protocol
         self._is_closing = False
@@ -72,7 +72,7 @@ class FakeTransport(asyncio.Transport):
                 self._protocol.pause_writing()
 
     def can_write_eof(self) -> bool:
-        return self.knows_half_ends
+        return self.can_half_close
 
     def write_eof(self) -> None:
         if self.peer_is_gone:

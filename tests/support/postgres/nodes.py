@@ -44,7 +44,7 @@ async def node_over(database: Database, **options: Any) -> AsyncIterator[Subject
 
 
 @asynccontextmanager
-async def person_at(database: Database) -> AsyncIterator[asyncpg.Connection]:
+async def connection_to(database: Database) -> AsyncIterator[asyncpg.Connection]:
     """Open a direct connection to the nodes' database, as an operator or an application would."""
     connection = await asyncpg.connect(database.dsn)
     try:

@@ -86,12 +86,12 @@ class PostgresServer:
     ) -> None:
         self._binaries = binaries or find_binaries()
         self.settings = FAST if settings is None else settings
-        self._as = _who()
+        self._run_as = _user_options()
         self.folder = Path(tempfile.mkdtemp(prefix="raftq-pg-", dir="/tmp"))
         self.port = free_ports(1)[0]
         self._child: subprocess.Popen[bytes] | None = None
-        if "user" in self._as:
-            os.chown(self.folder, self._as["user"], self._as["group"])
+        if "user" in self._run_as:
+            os.chown(self.folder, self._run_as["user"], self._run_as["group"])
 
     @property
     def dsn(self) -> str:
@@ -125,7 +125,7 @@ class PostgresServer:
                 stderr=log,
                 cwd=self.folder,
                 preexec_fn=_die_with_parent,  # noqa: PLW1509 - the function takes no locks
-                **self._as,
+                **self._run_as,
             )
         self._wait()
         return self
@@ -182,7 +182,7 @@ class PostgresServer:
             check=False,
             cwd=self.folder,
             timeout=START_S,
-            **self._as,
+            **self._run_as,
         )
         assert done.returncode == 0, (done.stdout + done.stderr).decode(errors="replace")
 
@@ -286,7 +286,7 @@ def server_user() -> str:
     raise AssertionError("PostgreSQL does not run as root, and there is no other user")
 
 
-def _who() -> dict[str, Any]:
+def _user_options() -> dict[str, Any]:
     """Return the ``subprocess`` arguments that drop root's privileges, or none for an ordinary user."""
     if os.getuid() != 0:
         return {}

@@ -47,8 +47,8 @@ class Dockerfile:
         self.arguments: dict[str, str] = {}
         with DOCKERFILE.open("rb") as file:
             structure = DockerfileParser(fileobj=file).structure
-        for one in structure:
-            instruction = Instruction(one["instruction"], one["value"])
+        for line in structure:
+            instruction = Instruction(line["instruction"], line["value"])
             if instruction.word == "ARG":
                 name, _, default = instruction.value.partition("=")
                 self.arguments[name] = default
@@ -57,26 +57,26 @@ class Dockerfile:
             elif instruction.word != "COMMENT":
                 self.stages[-1].append(instruction)
 
-    def said(self, word: str) -> str:
+    def value_of(self, word: str) -> str:
         """Return the arguments of an instruction, such as ``USER``, that occurs exactly once in the last stage."""
-        (value,) = [one.value for one in self.stages[-1] if one.word == word]
+        (value,) = [line.value for line in self.stages[-1] if line.word == word]
         return value
 
     @property
     def env(self) -> dict[str, str]:
         """The image's environment variables."""
-        pairs = (pair.partition("=") for pair in shlex.split(self.said("ENV")))
+        pairs = (pair.partition("=") for pair in shlex.split(self.value_of("ENV")))
         return {name: value for name, _, value in pairs}
 
     @property
     def entrypoint(self) -> list[str]:
         """The image's entrypoint command."""
-        return list(json.loads(self.said("ENTRYPOINT")))
+        return list(json.loads(self.value_of("ENTRYPOINT")))
 
     @property
     def healthcheck(self) -> list[str]:
         """The image's health check command."""
-        return list(json.loads(self.said("HEALTHCHECK").partition("CMD")[2]))
+        return list(json.loads(self.value_of("HEALTHCHECK").partition("CMD")[2]))
 
 
 class Sandbox:
@@ -91,21 +91,21 @@ class Sandbox:
         assert inside.startswith("/"), inside
         return self.root / inside.lstrip("/")
 
-    def text(self, said: str, own_name: str = "") -> str:
+    def text(self, value: str, own_name: str = "") -> str:
         """Rewrite the container paths and service names in a string, for use on the host.
 
         0.0.0.0 becomes the address of the service ``own_name``.
         """
-        said = _PATH.sub(lambda found: self._path(found[0]), said)
+        value = _PATH.sub(lambda found: self._path(found[0]), value)
         for name, address in self._addresses.items():
-            said = re.sub(rf"(?<![\w.-]){name}(?=:\d)", address, said)
-        return said.replace(_EVERY_ADDRESS, self._addresses.get(own_name, _EVERY_ADDRESS))
+            value = re.sub(rf"(?<![\w.-]){name}(?=:\d)", address, value)
+        return value.replace(_EVERY_ADDRESS, self._addresses.get(own_name, _EVERY_ADDRESS))
 
-    def _path(self, said: str) -> str:
-        if any(said == head or said.startswith(f"{head}/") for head in _HOST_PATHS):
-            return said
-        assert any(said == head or said.startswith(f"{head}/") for head in _OWN_PATHS), said
-        return str(self.path(said))
+    def _path(self, value: str) -> str:
+        if any(value == head or value.startswith(f"{head}/") for head in _HOST_PATHS):
+            return value
+        assert any(value == head or value.startswith(f"{head}/") for head in _OWN_PATHS), value
+        return str(self.path(value))
 
 
 def build(dockerfile: Dockerfile, sandbox: Sandbox) -> None:
@@ -166,7 +166,7 @@ class Container:
         """Return the container's environment variables, with this virtual environment first on ``PATH``."""
         programs = str(Path(sys.executable).parent)
         given = {**image_env, **self._service.get("environment", {})}
-        own = {name: self.sandbox.text(str(said), self.name) for name, said in given.items()}
+        own = {name: self.sandbox.text(str(value), self.name) for name, value in given.items()}
         kept = {name: os.environ[name] for name in ("HOME", "LANG") if name in os.environ}
         return {**kept, **own, "PATH": f"{programs}:/usr/local/bin:/usr/bin:/bin"}
 
@@ -209,7 +209,9 @@ class StatefulSet:
     def __init__(self, root: Path, addresses: Mapping[str, str]) -> None:
         text = KUBERNETES_FILE.read_text(encoding="utf-8")
         self.documents: list[dict[str, Any]] = list(yaml.safe_load_all(text))
-        (self.document,) = [one for one in self.documents if one["kind"] == "StatefulSet"]
+        (self.document,) = [
+            document for document in self.documents if document["kind"] == "StatefulSet"
+        ]
         self.pod: dict[str, Any] = self.document["spec"]["template"]["spec"]
         (self.container,) = self.pod["containers"]
         self._root = root
@@ -226,7 +228,7 @@ class StatefulSet:
         own = {**self._addresses, name: self._addresses[host]}
         sandbox = Sandbox(self._root / "pods" / name, own)
         sandbox.root.mkdir(parents=True, exist_ok=True)
-        secrets = {one["name"]: one["secret"] for one in self.pod["volumes"]}
+        secrets = {volume["name"]: volume["secret"] for volume in self.pod["volumes"]}
         for mount in self.container["volumeMounts"]:
             here = sandbox.path(mount["mountPath"])
             if mount["name"] not in secrets:
@@ -246,12 +248,14 @@ class StatefulSet:
     def _environment(self, pod: str) -> dict[str, str]:
         """Return a pod's environment variables, with each ``$(NAME)`` expanded from an earlier variable."""
         known: dict[str, str] = {}
-        for one in self.container["env"]:
-            if "valueFrom" in one:
-                assert one["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}, one
-                known[one["name"]] = pod
+        for variable in self.container["env"]:
+            if "valueFrom" in variable:
+                assert variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}, (
+                    variable
+                )
+                known[variable["name"]] = pod
             else:
-                known[one["name"]] = re.sub(
-                    r"\$\((\w+)\)", lambda found: known[found[1]], one["value"]
+                known[variable["name"]] = re.sub(
+                    r"\$\((\w+)\)", lambda found: known[found[1]], variable["value"]
                 )
         return known

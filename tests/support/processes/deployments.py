@@ -19,7 +19,7 @@ from tests.support.processes.cluster import ClusterProcess
 Opened = Callable[[Path], AbstractContextManager[ClusterProcess]]
 
 
-class _Beside(ClusterProcess):
+class _PostgresNodes(ClusterProcess):
     """Nodes that start without ``--initial-cluster``, because they share a PostgreSQL database."""
 
     form_a_cluster = False
@@ -28,7 +28,7 @@ class _Beside(ClusterProcess):
 def _over_postgres(count: int) -> Opened:
     @contextmanager
     def opened(folder: Path) -> Iterator[ClusterProcess]:
-        with fresh_flags(shared_server()) as flags, _Beside(folder, count, *flags) as nodes:
+        with fresh_flags(shared_server()) as flags, _PostgresNodes(folder, count, *flags) as nodes:
             yield nodes
 
     return opened

@@ -52,16 +52,16 @@ class ForkedProcess(subprocess.Popen[Any]):
         # The pipes for stdin, stdout and stderr, each with the end to read from and the end to write to.
         pipes = rest[9:15]
         ends = (pipes[0], pipes[3], pipes[5])
-        standard = [end if end >= 0 else number for number, end in enumerate(ends)]
+        stdio = [end if end >= 0 else number for number, end in enumerate(ends)]
         command = json.dumps([*args[2:], str(folder), dict(environment)]).encode()
         try:
-            self.pid = _parent().fork(command, standard)
+            self.pid = _fork_server().fork(command, stdio)
             self._child_created = True
         finally:
             self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
 
 
-class _Parent:
+class _ForkServer:
     """The fork server: a Python process that has imported ``MODULES``, and forks on request."""
 
     def __init__(self) -> None:
@@ -75,13 +75,13 @@ class _Parent:
             )  # fmt: skip
         atexit.register(self.close)
 
-    def fork(self, command: bytes, standard: list[int]) -> int:
+    def fork(self, command: bytes, stdio: list[int]) -> int:
         """Start a child with these descriptors as its stdin, stdout and stderr. Return its pid."""
         # Become a subreaper, so that this process adopts the child. Otherwise ``Popen`` cannot wait for it, and reports
         # the exit code 0. The flag is set for each child, because a test may have cleared it.
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         with self._lock:
-            socket.send_fds(self._requests, [command], standard)
+            socket.send_fds(self._requests, [command], stdio)
             answer = self._requests.recv(_PID_BYTES)
         assert answer, "the Python that forks has ended"
         return int.from_bytes(answer, "little")
@@ -92,34 +92,35 @@ class _Parent:
 
 
 @cache
-def _parent() -> _Parent:
-    return _Parent()
+def _fork_server() -> _ForkServer:
+    return _ForkServer()
 
 
 def _serve(requests: socket.socket) -> list[Any]:
     """Double-fork for each request. Only the child returns, with its module, arguments, directory and environment."""
     while True:
-        data, standard, _, _ = socket.recv_fds(requests, _MAX_BYTES, 3)
+        data, stdio, _, _ = socket.recv_fds(requests, _MAX_BYTES, 3)
         if not data:
             sys.exit()
         read_end, write_end = os.pipe()
-        between = os.fork()
-        if not between:
-            between = os.getpid()
+        intermediate_pid = os.fork()
+        if not intermediate_pid:
+            intermediate_pid = os.getpid()
             pid = os.fork()
             if pid:
                 os.write(write_end, pid.to_bytes(_PID_BYTES, "little"))
                 os._exit(0)
-            while os.getppid() == between:  # wait until the test process has adopted this child
+            # Wait until the test process has adopted this child.
+            while os.getppid() == intermediate_pid:
                 os.sched_yield()
-            for number, file in enumerate(standard):
+            for number, file in enumerate(stdio):
                 os.dup2(file, number)
-            _close(*standard, read_end, write_end)
+            _close(*stdio, read_end, write_end)
             requests.close()
             return list(json.loads(data))
-        os.waitpid(between, 0)
+        os.waitpid(intermediate_pid, 0)
         requests.send(os.read(read_end, _PID_BYTES))
-        _close(*standard, read_end, write_end)
+        _close(*stdio, read_end, write_end)
 
 
 def _close(*files: int) -> None:

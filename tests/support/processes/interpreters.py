@@ -17,7 +17,7 @@ VARIABLE: Final = "RAFTQ_TEST_PYTHONS"
 OLDEST: Final = (3, 11)
 NEWEST_MINOR: Final = 20  # search PATH for python3.N up to this N
 ANSWER_S: Final = 20.0  # an interpreter that takes longer to start is of no use to a test
-_WHO: Final = (
+_PRINT_VERSION: Final = (
     "import sys; print(sys.implementation.name, *sys.version_info[:3], sys.executable, sep='\\n')"
 )
 
@@ -38,7 +38,7 @@ def interpreters() -> tuple[Interpreter, ...]:
     """One CPython of each supported minor version, oldest first; the running one is among them."""
     found = {sys.version_info[:2]: Interpreter(sys.version_info[:3], Path(sys.executable))}
     for candidate in dict.fromkeys(_candidates()):
-        interpreter = _ask(candidate)
+        interpreter = _probe(candidate)
         if interpreter is not None:
             found.setdefault(interpreter.version[:2], interpreter)
     return tuple(sorted(found.values()))
@@ -55,11 +55,11 @@ def _candidates() -> Iterator[Path]:
     yield from sorted(pyenv.glob("versions/3.*/bin/python"))
 
 
-def _ask(candidate: Path) -> Interpreter | None:
+def _probe(candidate: Path) -> Interpreter | None:
     """Run a candidate to get its version. Return None if it is unsupported, or does not start (a stale shim)."""
     try:
         answer = subprocess.run(
-            [candidate, "-I", "-c", _WHO],
+            [candidate, "-I", "-c", _PRINT_VERSION],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

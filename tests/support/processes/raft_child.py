@@ -25,13 +25,13 @@ VALUE: Final = bytes(200)
 BOUNDS: Final = CompactionLimits(min_bytes_between=100_000, entries_kept=10)
 
 
-def say(line: str) -> None:
+def report(line: str) -> None:
     os.write(1, f"{line}\n".encode())
 
 
-def modified(told: Sequence[Outcome]) -> Modified:
+def modified(outcomes: Sequence[Outcome]) -> Modified:
     """Return the only outcome. Exit if it is a failure, because an exception in a callback would go unnoticed."""
-    (outcome,) = told
+    (outcome,) = outcomes
     if not isinstance(outcome, Modified):
         sys.stderr.write(f"{outcome}\n")
         os._exit(1)
@@ -48,21 +48,25 @@ class Work:
     def insert(self) -> None:
         id_ = f"t{self._next}"
         self._next += 1
-        self._backend.submit([put(id_, value=VALUE)], lambda _i, told: self._inserted(id_, told))
+        self._backend.submit(
+            [put(id_, value=VALUE)], lambda _i, outcomes: self._inserted(id_, outcomes)
+        )
 
-    def _inserted(self, id_: str, told: Sequence[Outcome]) -> None:
-        outcome = modified(told)
-        say(f"put {id_}")
+    def _inserted(self, id_: str, outcomes: Sequence[Outcome]) -> None:
+        outcome = modified(outcomes)
+        report(f"put {id_}")
         if int(id_[1:]) % 2:
             self.insert()
             return
-        say(f"dropping {id_}")
+        report(f"dropping {id_}")
         version = outcome.inserted[0].version
-        self._backend.submit([drop(id_, version)], lambda _i, told: self._dropped(id_, told))
+        self._backend.submit(
+            [drop(id_, version)], lambda _i, outcomes: self._dropped(id_, outcomes)
+        )
 
-    def _dropped(self, id_: str, told: Sequence[Outcome]) -> None:
-        modified(told)
-        say(f"drop {id_}")
+    def _dropped(self, id_: str, outcomes: Sequence[Outcome]) -> None:
+        modified(outcomes)
+        report(f"drop {id_}")
         self.insert()
 
 
@@ -72,7 +76,7 @@ async def main() -> None:
         directory, on_fatal=sys.exit, environment=NodeEnvironment(compaction_limits=BOUNDS)
     )
     await backend.start()
-    say("ready")
+    report("ready")
     work = Work(backend, first)
     for _ in range(IN_FLIGHT):
         work.insert()

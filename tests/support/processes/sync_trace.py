@@ -86,8 +86,8 @@ def _attach(pid: int, file: Path) -> "subprocess.Popen[str]":
         text=True,
     )  # fmt: skip
     assert tracer.stderr is not None
-    said = tracer.stderr.readline()
-    assert "attached" in said, said
+    first_line = tracer.stderr.readline()
+    assert "attached" in first_line, first_line
     return tracer
 
 

@@ -64,7 +64,7 @@ class Episode:
     ) -> None:
         random = Random(seed)
         self._pick = random.choice
-        self._features = {it for it in FEATURES if random.random() < 0.5} - {*never} | {*always}
+        self._features = {name for name in FEATURES if random.random() < 0.5} - {*never} | {*always}
         self._settings = {name: SETTINGS[name] for name in SETTINGS if name in self._features}
         self._order = order
         self._numbers = count()
@@ -86,7 +86,9 @@ class Episode:
             "snooze": [self._snooze, self._end_snoozes],
         }
         actions = [self._insert, self._finish, *[self._claim, self._release] * 2, self._claim] * 2
-        actions += [it for name in optional if name in self._features for it in optional[name]]
+        actions += [
+            action for name in optional if name in self._features for action in optional[name]
+        ]
         transfers = [store.restore]
         transfers += [store.export] if "export" in self._features else []
         transfers += [self._move] if "move" in self._features else []
@@ -111,7 +113,9 @@ class Episode:
 
     def _ready(self, group: str) -> list[Job]:
         now_ms = self.store.now_ms
-        return [it for it in self._jobs.values() if it.row.group == group and it.due_ms <= now_ms]
+        return [
+            job for job in self._jobs.values() if job.row.group == group and job.due_ms <= now_ms
+        ]
 
     def _heads(self, group: str) -> list[Job]:
         """Return the started jobs that block a strictly ordered group. Only batches can start more than one."""
@@ -137,7 +141,7 @@ class Episode:
     def _check_start(self, job: Job, batch: Sequence[TaskRow]) -> None:
         """Check that it was a claimed job's turn. ``batch`` has the jobs before it in the same batch."""
         group, where = job.row.group, f"in entry {len(self.store.log)}"
-        heads = [it for it in self._heads(group) if it.row not in batch]
+        heads = [head for head in self._heads(group) if head.row not in batch]
         if heads and job not in heads:
             self.violations["head"].append(f"{job.row.id} passed {heads[0].row.id} {where}")
         elif (first := min(heads or self._ready(group), key=self._rank)) is not job:
@@ -176,7 +180,7 @@ class Episode:
     def _replace(self) -> None:
         """Replace a waiting job. The new job inherits its position in the queue, except in a strict group."""
         needed = {job.after for job in self._jobs.values()}
-        jobs = [it for it in self._jobs.values() if it.key and it.row.id not in needed]
+        jobs = [job for job in self._jobs.values() if job.key and job.row.id not in needed]
         for old in self._one_of([job for job in jobs if not job.row.claimant]):
             del self._jobs[old.row.id]
             new = self._add(old.row.group, old.key)
@@ -271,7 +275,7 @@ class Episode:
 
     def _dead_letter(self) -> None:
         needed = {job.after for job in self._jobs.values()}
-        for job in self._one_of([it for it in self._held() if it.row.id not in needed]):
+        for job in self._one_of([held for held in self._held() if held.row.id not in needed]):
             self._change(job, queue=f"{QUEUE}/err", arrival=op.DELAY, err="failed")
             self._dead.append(self._jobs.pop(job.row.id))
 

@@ -72,7 +72,7 @@ class Pool:
         batches = self._queues if self._has_batches else ()
         asked = claim(*self._queues, lease_ms=9 * HOUR_MS, limit=self._free, batch_queues=batches)
         for _, run in groupby(
-            self.store.do(asked).tasks, lambda it: batch_of(it.optional) or it.id
+            self.store.do(asked).tasks, lambda row: batch_of(row.optional) or row.id
         ):
             rows = list(run)
             load = self._loads[rows[0].id]

@@ -36,21 +36,23 @@ def transact(
         return part if options == type(options)() else part._replace(options=options)
 
     inserts = [
-        with_options(one, op.InsertOptions(after.get(at, ()), dict(key_rules).get(at, op.FAIL)))
-        for at, one in enumerate(made.inserts)
+        with_options(
+            part, op.InsertOptions(after.get(position, ()), dict(key_rules).get(position, op.FAIL))
+        )
+        for position, part in enumerate(made.inserts)
     ]
     changes = [
-        with_options(one, op.ChangeOptions(
-            after.get(at, ()), dict(cancels).get(one.id, ""), one.id in resets, queue.get(one.id, ""),
-            result.get(one.id, b""),
+        with_options(part, op.ChangeOptions(
+            after.get(position, ()), dict(cancels).get(part.id, ""), part.id in resets, queue.get(part.id, ""),
+            result.get(part.id, b""),
         ))
-        for at, one in enumerate(made.changes, len(inserts))
+        for position, part in enumerate(made.changes, len(inserts))
     ]  # fmt: skip
     deletes = [
-        with_options(one, op.DeleteOptions(queue.get(one.id, ""), result.get(one.id, b"")))
-        for one in made.deletes
+        with_options(part, op.DeleteOptions(queue.get(part.id, ""), result.get(part.id, b"")))
+        for part in made.deletes
     ]
-    depends = [op.Depend(one.id, one.version, queue.get(one.id, "")) for one in made.depends]
+    depends = [op.Depend(part.id, part.version, queue.get(part.id, "")) for part in made.depends]
     return made._replace(inserts=inserts, changes=changes, deletes=deletes, depends=depends)
 
 

@@ -19,7 +19,7 @@ def export_file() -> bytes:
         cluster_id="c1", index=21, seq=state.seq,
     )  # fmt: skip
     pieces = [writer.header(header), *[writer.part(encode_chunk(part)) for part in state.cut]]
-    return b"".join([*pieces, writer.footer(RecordCounts(**state.counts), state.said)])
+    return b"".join([*pieces, writer.footer(RecordCounts(**state.counts), state.state_digest)])
 
 
 if __name__ == "__main__":

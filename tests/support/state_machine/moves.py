@@ -28,14 +28,14 @@ class Cut:
                 self.cut += filter(None, [cutter.add(record)])
         self.cut += filter(None, [cutter.flush()])
         self.counts = cutter.counts
-        self.said = cutter.digest
+        self.state_digest = cutter.digest
 
     async def parts(self) -> AsyncIterator[list[Record]]:
         for part in self.cut:
             yield part
 
     def digest(self) -> str:
-        return self.said
+        return self.state_digest
 
     def steps(self) -> list[Import]:
         """Return all operations that import this state."""

@@ -24,7 +24,7 @@ class _ForgetfulKeys(IdempotencyTable):
         return
 
 
-class _OtherSeeds(Prng):
+class _OffByOnePrng(Prng):
     """A random number generator whose results are off by one."""
 
     __slots__ = ()
@@ -33,7 +33,7 @@ class _OtherSeeds(Prng):
         return (super().below(bound) + 1) % bound
 
 
-class _SleepyCalendar(Timers):
+class _LossyTimers(Timers):
     """Timers that drop the last of the tasks that become ready together."""
 
     __slots__ = ()
@@ -43,23 +43,23 @@ class _SleepyCalendar(Timers):
         yield from arrived[:-1]
 
 
-class _Deaf(Machine):
+class _IgnoresModify(Machine):
     """A machine that acknowledges every modification without applying it."""
 
     handlers: ClassVar = {**Machine.handlers, MODIFY: lambda _state, _operation: Modified((), ())}
 
 
-def _modify_carelessly(state: State, operation: Any) -> Any:
+def _modify_with_reversed_values(state: State, operation: Any) -> Any:
     modify = Modify(*operation)  # a decoded operation is a plain tuple
     inserts = [Insert(*insert) for insert in modify.inserts]
     wrong = tuple(insert._replace(value=insert.value[::-1]) for insert in inserts)
     return Machine.handlers[MODIFY](state, modify._replace(inserts=wrong))
 
 
-class _Careless(Machine):
+class _ReversesValues(Machine):
     """A machine that stores each inserted value with its bytes reversed."""
 
-    handlers: ClassVar = {**Machine.handlers, MODIFY: _modify_carelessly}
+    handlers: ClassVar = {**Machine.handlers, MODIFY: _modify_with_reversed_values}
 
 
 def _with(name: str, part: type) -> Callable[[], Machine]:
@@ -73,10 +73,10 @@ def _with(name: str, part: type) -> Callable[[], Machine]:
 
 _MACHINES: Final[dict[str, Callable[[], Machine]]] = {
     "loses a key": _with("keys", _ForgetfulKeys),
-    "chooses another task": _with("prng", _OtherSeeds),
-    "skips an expiry": _with("timers", _SleepyCalendar),
-    "does not modify": _Deaf,
-    "keeps a wrong value": _Careless,
+    "chooses another task": _with("prng", _OffByOnePrng),
+    "skips an expiry": _with("timers", _LossyTimers),
+    "does not modify": _IgnoresModify,
+    "keeps a wrong value": _ReversesValues,
 }
 
 

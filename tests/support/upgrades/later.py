@@ -75,7 +75,7 @@ def later_environment(folder: Path) -> dict[str, str]:
     _add_operation(node)
     migration = node.folder / f"backends/postgres/sql/{latest_version() + 1:04}_later.sql"
     tables = ("log", "snapshot", "inbox", "history")
-    migration.write_text("".join(f"ALTER TABLE raftq.{it} ADD later text;" for it in tables))
+    migration.write_text("".join(f"ALTER TABLE raftq.{table} ADD later text;" for table in tables))
     return {"PYTHONPATH": str(folder)}
 
 

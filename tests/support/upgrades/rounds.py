@@ -57,7 +57,7 @@ class UpgradeRounds(ClusterRounds):
     def _faults(self) -> list[Callable[[], list[str]]]:
         if self._order:
             return [self._change]
-        return [self._kill_anybody if "allow" in self.done else self._allow]
+        return [self._kill_random_node if "allow" in self.done else self._allow]
 
     def _change(self) -> list[str]:
         name = self._order.pop(0)

@@ -1,7 +1,7 @@
 """Several engines in one loop, over disks in memory, with a fake clock and network.
 
     async with EngineGroup(3) as group:     # n1 is the leader
-        told = group.submit("n2", put("a"))
+        sink = group.submit("n2", put("a"))
         await group.settle()                # deliver and sync until quiescent
 
 Messages wait on their link until ``settle`` or ``deliver``; a test may hold, inspect or replay them. Time
@@ -104,7 +104,7 @@ class GroupNode:
         formats = group.formats.get(node_id, FORMATS)
         self.applier = Applier(Machine(), disk.memory.base_index, group.members, formats=formats)
         group.starts += 1  # gives each started process a new random seed
-        surroundings = Environment(
+        environment = Environment(
             clock=LogClock(lambda: EPOCH_NS + group.now_ns, lambda: group.now_ns),
             random=Random(group.starts),
             monotonic=lambda: group.seconds,
@@ -119,7 +119,7 @@ class GroupNode:
             disk,
             self.applier,
             self,
-            surroundings,
+            environment,
             network,
             self.snapshots,
         )
@@ -203,26 +203,26 @@ class EngineGroup:
     # --- requests, faults and time --------------------------------------------------------------
 
     def submit(self, node_id: str, *operations: Operation) -> RecordingSink:
-        told = RecordingSink()
-        for proposal in pack_proposals(operations, 0, told):
+        sink = RecordingSink()
+        for proposal in pack_proposals(operations, 0, sink):
             self[node_id].engine.submit(proposal)
-        return told
+        return sink
 
-    def connect(self, one: str, other: str) -> None:
+    def connect(self, node_id: str, other: str) -> None:
         """Reconnect two nodes in both directions. Messages in flight between them are lost."""
-        for source, target in ((one, other), (other, one)):
+        for source, target in ((node_id, other), (other, node_id)):
             link = self.link(source, target)
             link.frames.clear()
             link.is_up = True
             self[source].engine.on_up(target)
 
-    def cut(self, one: str, other: str) -> None:
+    def cut(self, node_id: str, other: str) -> None:
         """Disconnect two nodes in both directions. Messages in flight between them are lost."""
-        for source, target in ((one, other), (other, one)):
+        for source, target in ((node_id, other), (other, node_id)):
             link = self.link(source, target)
             link.is_up = False
             link.frames.clear()
-        for source, target in ((one, other), (other, one)):
+        for source, target in ((node_id, other), (other, node_id)):
             if source in self.nodes:
                 self[source].engine.on_down(target)
 
@@ -231,10 +231,10 @@ class EngineGroup:
             self.cut(node_id, other)
 
     def heal(self) -> None:
-        for one in self.nodes:
+        for node_id in self.nodes:
             for other in self.nodes:
-                if one < other and not self.link(one, other).is_up:
-                    self.connect(one, other)
+                if node_id < other and not self.link(node_id, other).is_up:
+                    self.connect(node_id, other)
 
     async def kill(self, node_id: str) -> HeldDisk:
         """Kill a node, and return its disk as it is after a power cut."""

@@ -80,7 +80,7 @@ class FormingWorld:
             formation = Bootstrap(
                 plan,
                 new_node,
-                _Asking(self, name),
+                _NodeNetwork(self, name),
                 self.data_dir_id,
                 sleep=lambda _s: self.pause(name),
             )
@@ -129,7 +129,7 @@ class FormingWorld:
         )
 
 
-class _Asking:
+class _NodeNetwork:
     """The network as one node sees it."""
 
     def __init__(self, world: FormingWorld, name: str) -> None:

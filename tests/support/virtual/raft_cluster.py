@@ -2,7 +2,7 @@
 
 cluster = RaftCluster()
 await cluster.form(3)
-told = await cluster.do("n2", put("a"))
+outcomes = await cluster.do("n2", put("a"))
 await cluster.end("n1"); await cluster.start("n1")
 """
 

@@ -87,7 +87,7 @@ async def test_keep_alive_lasts_between_requests_until_idle_timeout() -> None:
         answers = [await peer.ask("GET", "/livez") for _ in range(3)]
         ending = asyncio.create_task(peer.end())
         while not ending.done():
-            node.look_at_connections(later_s=Timeouts().idle_s + 1)
+            node.sweep_connections(later_s=Timeouts().idle_s + 1)
             await asyncio.sleep(0)
         rest = ending.result()
     assert [answer.status for answer in answers] == [200, 200, 200]
@@ -101,7 +101,7 @@ async def test_long_poll_is_exempt_from_timeouts() -> None:
     async with serving() as node, node.peer() as peer:
         answering = asyncio.create_task(peer.ask("POST", "/v1/claim", document=claim))
         await node.until_waiting()
-        node.look_at_connections(later_s=1_000_000)
+        node.sweep_connections(later_s=1_000_000)
         node.pass_time(200)
         answer = await answering
     assert answer.document() == {"tasks": []}
@@ -148,7 +148,7 @@ async def test_rejected_connection_is_aborted_after_linger() -> None:
         assert (await peer.answer()).code == "too_busy"
         async with asyncio.timeout(ANSWER_S):
             while await can_talk(peer):
-                node.look_at_connections(later_s=Timeouts().linger_s + 1)
+                node.sweep_connections(later_s=Timeouts().linger_s + 1)
                 await asyncio.sleep(0)
 
 

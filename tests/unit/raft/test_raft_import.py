@@ -47,7 +47,7 @@ class Interrupted(Cut):
         self, whole: Cut, at: int, what: Callable[[], Coroutine[Any, Any, object]]
     ) -> None:
         super().__init__([], whole.id)
-        self.seq, self.cut, self.said = whole.seq, whole.cut, whole.said
+        self.seq, self.cut, self.state_digest = whole.seq, whole.cut, whole.state_digest
         self._at, self._what = at, what
 
     async def parts(self) -> AsyncIterator[Any]:
@@ -61,7 +61,7 @@ async def exported(cluster: RaftCluster, node_id: str) -> str:
     await (
         cluster.until_ready()
     )  # an import needs only a majority, so this node may not know the leader yet
-    return Cut([list(some) async for some in cluster.backends[node_id].export()]).said
+    return Cut([list(some) async for some in cluster.backends[node_id].export()]).state_digest
 
 
 async def roles_of(cluster: RaftCluster) -> tuple[str, str]:
@@ -74,7 +74,7 @@ async def test_import_through_follower_reaches_all_nodes(cluster: RaftCluster) -
     state = large()
     follower, _ = await roles_of(cluster)
     await cluster.backends[follower].import_state(state)
-    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.said}
+    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.state_digest}
     assert len(await cluster.digests()) == 1
     (again,) = await cluster.do(
         await cluster.some_leader(),
@@ -90,7 +90,7 @@ async def test_import_continues_under_next_leader(cluster: RaftCluster) -> None:
         Interrupted(state, 5, lambda: cluster.end(leader))
     )
     await cluster.start(leader)
-    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.said}
+    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.state_digest}
     assert len(await cluster.digests()) == 1
 
 
@@ -104,7 +104,7 @@ async def test_import_reaches_node_joining_meanwhile_by_snapshot(cluster: RaftCl
             await cluster.backends["n4"].read(QUEUES)
 
     await cluster.backends[follower].import_state(Interrupted(state, 8, another))
-    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.said}
+    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.state_digest}
     assert len(await cluster.digests()) == 1
 
 
@@ -153,4 +153,4 @@ async def test_import_does_not_end_without_majority(
     assert refused.value.code in {"unavailable", "outcome_unknown"}
     await asyncio.gather(*map(cluster.start, others))
     await cluster.backends[others[0]].import_state(state)
-    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.said}
+    assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.state_digest}

@@ -523,7 +523,7 @@ async def test_receiving_byte_limit_spans_connections() -> None:
 async def test_tls_connection_sends_ready_replies_and_closes_on_eof() -> None:
     async with room() as here:
         connection, transport = here.connect()
-        transport.knows_half_ends = False
+        transport.can_half_close = False
         connection.data_received(b"1 enq q 1 x\n")
         transport.end()
         assert transport.said == b"1 enqed q 1\n"
@@ -534,7 +534,7 @@ async def test_tls_connection_sends_ready_replies_and_closes_on_eof() -> None:
 async def test_tls_connection_closes_after_final_error() -> None:
     async with room() as here:
         connection, transport = here.connect()
-        transport.knows_half_ends = False
+        transport.can_half_close = False
         connection.data_received(b"nonsense\n")
         assert transport.said.startswith(b"- error ")
         assert transport.is_closing()

@@ -28,7 +28,7 @@ async def test_auth_timeout_closes_unauthenticated_connection(tmp_path: Path) ->
     ):
         assert await known.ask(b"1 auth rq_caller\n", len(AUTHED)) == AUTHED
         await until(lambda: node.server.served == 2)
-        node.look_at_connections(later_s=Timeouts().token_s + 1)
+        node.sweep_connections(later_s=Timeouts().token_s + 1)
         assert b"- error unauthenticated: no token was given within 10 s\n" in (
             await stranger.end()
         )
@@ -46,7 +46,7 @@ async def test_auth_timeout_is_not_extended_by_wrong_token(
             real_time = loop.time
             patch.setattr(loop, "time", lambda: real_time() + 5)
             assert await stranger.ask(b"1 auth wrong\n", 7) == b"1 error"
-        node.look_at_connections(later_s=Timeouts().token_s + 1)
+        node.sweep_connections(later_s=Timeouts().token_s + 1)
         stranger.writer.write_eof()
         assert (await stranger.end()).endswith(b"no token was given within 10 s\n")
 
@@ -96,8 +96,8 @@ async def test_partial_request_times_out() -> None:
         await typist.send(b"1 pi")
         await slow.send(b"1 enq q 100000 " + b"x" * (2 * COUNTED_BYTES))
         await until(lambda: node.service.quotas.received.used == 2 * COUNTED_BYTES)
-        node.look_at_connections(later_s=0)
-        node.look_at_connections(later_s=Timeouts().unsent_s + 1)
+        node.sweep_connections(later_s=0)
+        node.sweep_connections(later_s=Timeouts().unsent_s + 1)
         assert b"- error request_timeout: no more of the request arrived" in await slow.end()
         assert await typist.ask(b"ng\n", 7) == b"1 pong\n"
         slow.die()

@@ -159,7 +159,7 @@ def test_text_server_responds_fully_after_half_close(loop: Loop) -> None:
         async with serving() as node, node.peer() as peer:
             count = 3_000
             await peer.send(b"".join(b"%d enq q 1 x\n" % rid for rid in range(count)))
-            await peer.hang_up_sending()
+            await peer.half_close()
             assert len((await peer.end()).splitlines()) == count
 
     play(scene, loop)

@@ -132,4 +132,4 @@ def test_import_adds_the_history_deletions_of_the_file_to_those_of_the_store(ste
     for operation in [moves.begin(state)._replace(step=step), *state.steps()[1:]]:
         assert isinstance(target.do(operation), Imported)
     assert set(target.machine.docs.namespaces[DELETIONS_NAMESPACE].docs) == {"own", "both", "file"}
-    assert cut(target.machine).said == state.said
+    assert cut(target.machine).state_digest == state.state_digest
