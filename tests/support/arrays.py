@@ -15,7 +15,8 @@ class Array:
     __hash__: Any = None
 
     def __init__(self, items: Any, kind: str = "f") -> None:
-        self._items, self.dtype = items, SimpleNamespace(kind=kind)
+        self._items = items
+        self.dtype = SimpleNamespace(kind=kind)
 
     def tolist(self) -> Any:
         return self._items

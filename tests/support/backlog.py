@@ -192,10 +192,8 @@ class Scenario:
                     partial(is_drained, node.data_dir),
                     f"{id_} has freed its disk",
                 )
-                disk, memory = (
-                    directory_bytes(node.data_dir) // MIB,
-                    anonymous_bytes(node.pid) // MIB,
-                )
+                disk = directory_bytes(node.data_dir) // MIB
+                memory = anonymous_bytes(node.pid) // MIB
                 log(
                     f"{id_}: {disk} MiB of disk, {memory} MiB of memory, {cpu_s(node.pid):.0f} s of CPU"
                 )

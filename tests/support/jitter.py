@@ -18,7 +18,9 @@ STALLS_S: Final = (0.002, 0.011, 0.03)
 
 @pytest.fixture(autouse=True)
 def _stall_event_loops() -> Iterator[None]:
-    run, rng, callbacks = asyncio.Handle._run, random.Random(), count(100)
+    run = asyncio.Handle._run
+    rng = random.Random()
+    callbacks = count(100)
 
     def stall_and_run(handle: asyncio.Handle) -> None:
         if rng.random() < 5 / next(callbacks):  # stalls become rarer, so that long tests still end

@@ -121,7 +121,8 @@ def function_of_guide(language: str) -> str:
 
 async def check_offboarding(cluster: Cluster, offboard: Callable[[str], bool]) -> None:
     """Check that ``offboard`` waits for compensations but not for a dead letter, and removes only its tenant."""
-    client, neighbour = cluster.client(), await onboard_both(cluster)
+    client = cluster.client()
+    neighbour = await onboard_both(cluster)
     await client.pause_group("/shop", LEAVING)
     for _ in range(2):
         assert not await asyncio.to_thread(offboard, LEAVING)

@@ -37,7 +37,9 @@ class Shop:
     """A node with sample data, and a browser that records its pages' errors."""
 
     def __init__(self, node: NodeProcess, client: Client, browser: Browser) -> None:
-        self.node, self.client, self.browser = node, client, browser
+        self.node = node
+        self.client = client
+        self.browser = browser
         self.errors: list[str] = []
 
     def open(
@@ -69,7 +71,8 @@ class Shop:
     @contextmanager
     def worker(self, app: App, **options: Any) -> Iterator[None]:
         """Run an app's worker in another thread."""
-        loop, stop = asyncio.new_event_loop(), asyncio.Event()
+        loop = asyncio.new_event_loop()
+        stop = asyncio.Event()
 
         async def serve() -> None:
             credentials = Credentials(token=secret_of("ada"))

@@ -49,7 +49,8 @@ class SignOn:
         self.change_key("k1")
 
     def change_key(self, number: str) -> None:
-        self.number, self.key = number, ec.generate_private_key(ec.SECP256R1())
+        self.number = number
+        self.key = ec.generate_private_key(ec.SECP256R1())
 
     def token(self, **claims: Any) -> str:
         payload = {"iss": self.url, "aud": "raftq", "sub": "17", "exp": self.now_s + LIFE_S}

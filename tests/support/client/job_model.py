@@ -10,7 +10,10 @@ BACKOFF_MS: Final = 3_600_000
 EXPIRES_MS: Final = 600_000
 # The delay of a job that needs the result of another job which has been requeued.
 RECHECK_MS: Final = 10_000
-RETRY, DEAD, FINISHED, GONE = "retrying", "failed", "finished", "gone"
+RETRY = "retrying"
+DEAD = "failed"
+FINISHED = "finished"
+GONE = "gone"
 
 
 def _read_table() -> dict[tuple[str, str], str]:
@@ -144,10 +147,12 @@ class JobModel:
         job.was_claimed = True
         parents = job.dependencies if job.needs == "result" else []
         if all(parent.state == FINISHED for parent in parents):
-            job.state, job.is_held = "running", True
+            job.state = "running"
+            job.is_held = True
             return [parent.number for parent in parents]
         if parents[0].has_ended():  # the parent succeeded, but was deleted or cancelled later
-            job.state, job.attempt = DEAD, job.attempt + 1
+            job.state = DEAD
+            job.attempt = job.attempt + 1
         else:
             self._schedule(job, RECHECK_MS)
         return None
@@ -180,7 +185,8 @@ class JobModel:
         self._schedule(job, job.delay_ms)
 
     def _end(self, job: ModelJob, state: str) -> None:
-        job.state, job.waits_for = state, []
+        job.state = state
+        job.waits_for = []
         for dependent in self.jobs:
             if job in dependent.waits_for:
                 self._notify(dependent, job)

@@ -164,7 +164,8 @@ async def _joined(
         shards = JoinedShards(folder)
         for name, own in services.items():
             router = Router(own, shard_file(folder, name, file_text(prefixes)), shards.connect)
-            server, mover = ShardServer(own, router.owners), Mover(own, router)
+            server = ShardServer(own, router.owners)
+            mover = Mover(own, router)
             shards.nodes[name] = Node(
                 ShardedService(own, router, server, mover), own, server, router, mover
             )

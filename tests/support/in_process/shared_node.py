@@ -58,7 +58,8 @@ class SharedNode:
 
     async def work(self, token: str) -> list[Answer]:
         """Send a typical client's requests, over HTTP and the text protocol. Return the HTTP responses."""
-        http, (text, reply) = await self.http_peer(), await self.text_peer(token)
+        http = await self.http_peer()
+        text, reply = await self.text_peer(token)
         assert reply == b"1 authed\n"
 
         async def ask(method: str, path: str, document: Any = None) -> Answer:

@@ -71,7 +71,8 @@ class Work:
 
 
 async def main() -> None:
-    directory, first = Path(sys.argv[1]), int(sys.argv[2])
+    directory = Path(sys.argv[1])
+    first = int(sys.argv[2])
     backend = RaftBackend(
         directory, on_fatal=sys.exit, environment=NodeEnvironment(compaction_limits=BOUNDS)
     )

@@ -127,7 +127,8 @@ class Episode:
 
     def _could_run(self, group: str) -> bool:
         """Return whether a group has a ready job that no snooze, limit or rate can be blocking."""
-        now_ms, held = self.store.now_ms, [job.row.group for job in self._held()]
+        now_ms = self.store.now_ms
+        held = [job.row.group for job in self._held()]
         settings: dict[str, Any] = self._settings
         has_rate = "rate" in settings or "rate_per_group" in settings
         return bool(self._ready(group)) and not (
@@ -140,7 +141,8 @@ class Episode:
 
     def _check_start(self, job: Job, batch: Sequence[TaskRow]) -> None:
         """Check that it was a claimed job's turn. ``batch`` has the jobs before it in the same batch."""
-        group, where = job.row.group, f"in entry {len(self.store.log)}"
+        group = job.row.group
+        where = f"in entry {len(self.store.log)}"
         heads = [head for head in self._heads(group) if head.row not in batch]
         if heads and job not in heads:
             self.violations["head"].append(f"{job.row.id} passed {heads[0].row.id} {where}")
@@ -199,7 +201,9 @@ class Episode:
         for position, row in enumerate(rows):
             job = self._jobs[row.id]
             self._check_start(job, rows[:position] if batches else ())
-            job.row, job.due_ms, job.has_started = row, row.at, True
+            job.row = row
+            job.due_ms = row.at
+            job.has_started = True
             self._last_start_ms = self.store.now_ms
 
     def _renew(self) -> None:
@@ -223,7 +227,8 @@ class Episode:
         Sometimes also reset its claim count, as a worker with outdated code does.
         """
         for job in self._one_of(self._held()):
-            ms, failures = self._pick((0, 0, 50, 400)), self._pick((0, 1))
+            ms = self._pick((0, 0, 50, 400))
+            failures = self._pick((0, 1))
             options = op.ChangeOptions(
                 reset_claims=self._pick((False, True)), snooze=self._pick(("", "", "job"))
             )
@@ -240,7 +245,8 @@ class Episode:
 
     def _snooze(self) -> None:
         for job in self._one_of(self._held()):
-            ms, group = self._pick((300, 300, 168 * HOUR_MS)), self._pick((job.row.group, None))
+            ms = self._pick((300, 300, 168 * HOUR_MS))
+            group = self._pick((job.row.group, None))
             options = op.ChangeOptions(snooze="queue" if group is None else "group")
             self._change(job, arrival=op.DELAY, ms=ms, options=options)
             job.due_ms = now_ms = self.store.now_ms
@@ -287,6 +293,7 @@ class Episode:
         for job in self._one_of(self._dead):
             self._dead.remove(job)
             self._change(job, queue=QUEUE, arrival=op.DELAY, attempt=0, err="")
-            job.due_ms, job.has_started = self.store.now_ms, False
+            job.due_ms = self.store.now_ms
+            job.has_started = False
             job.since_ms = job.since_ms if self._order == "strict" else job.due_ms
             self._jobs[job.row.id] = job

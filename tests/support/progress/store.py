@@ -54,7 +54,8 @@ class Store:
     def export(self) -> None:
         """Continue in a new cluster that has imported the state."""
         exported = cut(self._machine)
-        self._machine, self._replica = Machine(), None
+        self._machine = Machine()
+        self._replica = None
         for step in exported.steps():
             self.do(step)
 
@@ -64,7 +65,8 @@ class Store:
         fence = op.MovePrefix(op.MOVE_PREFIX, "fence", "shop", self._epoch, "old", "new")
         self.do(fence)
         records = [record for part in prefix_records(self._machine, "shop") for record in part]
-        self._machine, self._replica = Machine(), None
+        self._machine = Machine()
+        self._replica = None
         self.do(fence._replace(step="begin", since_ms=self.now_ms))
         self.do(fence._replace(step="part", records=records))
         self.do(fence._replace(step="seal", number=1))

@@ -112,7 +112,8 @@ def _read(reply: Any) -> Any:
 
 
 def _refused(error: grpc.aio.AioRpcError) -> Answer:
-    code, details = error.code().value[0], []
+    code = error.code().value[0]
+    details = []
     status = rpc_status.from_call(error)
     for packed in status.details if status else ():
         dep = message("ModifyDep")

@@ -38,7 +38,8 @@ def form_of(action: str, request: Mapping[str, Any]) -> bytes:
 
 def _flattened(action: str, document: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
     for name, value in document.items():
-        members, member_name = value, f"{action}RequestEntry" if name == "Entries" else name[:-1]
+        members = value
+        member_name = f"{action}RequestEntry" if name == "Entries" else name[:-1]
         if isinstance(value, dict) and name != "Value":
             key = "Key" if name == "Tags" else "Name"
             members = [{key: item_name, "Value": item} for item_name, item in value.items()]

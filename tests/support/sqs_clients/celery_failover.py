@@ -35,22 +35,13 @@ def record(path: str, number: int) -> None:
 
 def check(cluster: ClusterProcess, port: int, folder: Path) -> None:
     """Raise ``AssertionError`` if a worker exits, or a task does not run once. ``port`` is the load balancer's."""
-    broker, log, numbers = f"sqs://raftq:unused@127.0.0.1:{port}", folder / "runs", count()
+    broker = f"sqs://raftq:unused@127.0.0.1:{port}"
+    log = folder / "runs"
+    numbers = count()
     app.conf.broker_url = broker
     log.touch()
-    command = [
-        sys.executable,
-        "-m",
-        "celery",
-        "-q",
-        "-A",
-        __name__,
-        "-b",
-        broker,
-        "worker",
-        "-P",
-        "threads",
-    ]
+    celery = [sys.executable, "-m", "celery", "-q", "-A", __name__, "-b", broker]
+    command = [*celery, "worker", "-P", "threads"]
     workers = [
         subprocess.Popen(command, env=os.environ | {"PYTHONWARNINGS": "ignore"})
         for _ in range(WORKERS)

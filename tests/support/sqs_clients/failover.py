@@ -37,7 +37,8 @@ def main(sends: str) -> int:
         tempfile.TemporaryDirectory(prefix="raftq-sqs-") as name,
         LocalCluster(Path(name) / "data") as cluster,
     ):
-        folder, (port,) = Path(name), free_ports(1)
+        folder = Path(name)
+        (port,) = free_ports(1)
         (folder / "nginx.conf").write_text(
             nginx_configuration(folder, port, cluster.addresses("http"))
         )

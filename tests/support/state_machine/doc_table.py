@@ -30,7 +30,9 @@ def transact(
     if docs:
         fields["docs"] = op.DocParts(**docs)
     made = modify(**fields)
-    after, queue, result = dict(links), dict(queues), dict(results)
+    after = dict(links)
+    queue = dict(queues)
+    result = dict(results)
 
     def with_options(part: Any, options: Any) -> Any:
         return part if options == type(options)() else part._replace(options=options)

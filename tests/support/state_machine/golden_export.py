@@ -13,7 +13,8 @@ EXPORT: Final = VECTORS / "export.raftq"
 
 def export_file() -> bytes:
     """Return the bytes of a complete export file."""
-    state, writer = Cut([snapshot_records()]), Writer()
+    state = Cut([snapshot_records()])
+    writer = Writer()
     header = ExportHeader(
         format=2, records=3, id=EXPORT_ID, made_at=START_MS, version="0.1.0", backend="raft",
         cluster_id="c1", index=21, seq=state.seq,

@@ -80,7 +80,9 @@ class Pair:
         assert restored.digest() == self.digest_then
         for data in self.log[restored.index :]:
             apply(restored, data)
-        self.twin, self.machine, self.snapshot = self.machine, restored, None
+        self.twin = self.machine
+        self.machine = restored
+        self.snapshot = None
         self.all_agree()
 
     # --- invariants -------------------------------------------------------------------------------
@@ -129,17 +131,16 @@ class Pair:
         assert rows == [self.model.settings[pattern] for pattern in sorted(self.model.settings)]
 
     def due_times_agree(self) -> None:
-        machine, now_ms = self.machine, self.model.now_ms
+        machine = self.machine
+        now_ms = self.model.now_ms
         arrivals = [row.at for row in self.model.rows.values() if not self.model.arrived(row)]
         assert is_close(machine.next_due_ms(), min(arrivals, default=None))
         for later_ms in (now_ms + ms for ms in MS):
             is_due = machine.has_work_due(later_ms)
             assert is_due or not any(at <= later_ms for at in arrivals)
             for queue in QUEUES:
-                found, right = (
-                    machine.claim_needs_entry((queue,), later_ms),
-                    self.claimable(queue, later_ms),
-                )
+                found = machine.claim_needs_entry((queue,), later_ms)
+                right = self.claimable(queue, later_ms)
                 assert found == right if not is_due else found >= right
 
     def claimable(self, queue: str, now_ms: int) -> bool:

@@ -54,7 +54,8 @@ class Maker:
         return self.pick(self._makers)()
 
     def _head(self, kind: int) -> tuple[int, HeaderTuple]:
-        key, fingerprint = self.pick((*NO_KEYS, *self.keys)), self.pick(FINGERPRINTS)
+        key = self.pick((*NO_KEYS, *self.keys))
+        fingerprint = self.pick(FINGERPRINTS)
         token = key.partition(" ")[2].encode()
         fingerprint = (fingerprint + token).ljust(8, b".")[:8] if token else fingerprint
         return kind, header(key, fingerprint) if key else ()
@@ -137,7 +138,8 @@ class Maker:
         order = self.pick((None, "random", "fifo", "priority"))
         paused = self.pick((None, None, False, True))
         pattern = self.pick(PATTERNS)
-        lease_ms, max_expired_leases = self.pick((None, 1, 10_000)), self.pick((None, 1, 2))
+        lease_ms = self.pick((None, 1, 10_000))
+        max_expired_leases = self.pick((None, 1, 2))
         head = self._head(op.CONFIGURE)
         settings = op.Configure(
             *head, "", pattern, order, paused, lease_ms, max_expired_leases=max_expired_leases

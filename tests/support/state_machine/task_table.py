@@ -115,7 +115,8 @@ class TaskTable:
 
     def ask_in_steps(self, query: Any, meanwhile: Callable[[int], object]) -> tuple[int, Any]:
         """Run a query in steps, calling ``meanwhile`` after each. Return the number of steps and the result."""
-        answering, steps = self.machine.query_in_steps(query, self.now_ms), 0
+        answering = self.machine.query_in_steps(query, self.now_ms)
+        steps = 0
         while True:
             try:
                 next(answering)

@@ -12,7 +12,9 @@ import raftq
 
 def use_tasks(client: raftq.Client, operator: raftq.Client, name: str) -> None:
     """Insert, claim, change and delete tasks, and let one wait for another."""
-    queue, other, id_ = f"/{name}/a", f"/{name}/b", f"{name}-1"
+    queue = f"/{name}/a"
+    other = f"/{name}/b"
+    id_ = f"{name}-1"
     client.modify(inserts=[raftq.Insert(f"/{name}/kept", 1, key="k", headers={"a": "b"})])
     first, again = (
         client.put(queue, {"n": 1}, id=id_, idempotency_key=f"{name}-key") for _ in range(2)

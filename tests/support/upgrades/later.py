@@ -67,7 +67,8 @@ def later_environment(folder: Path) -> dict[str, str]:
     """Write the later version into a folder, and return the environment in which Python imports it."""
     for source in (REPOSITORY / "client/raftq", REPOSITORY / "cluster/raftq_cluster"):
         shutil.copytree(source, folder / source.name)
-    wire, node = _Package(folder / "raftq/wire"), _Package(folder / "raftq_cluster")
+    wire = _Package(folder / "raftq/wire")
+    node = _Package(folder / "raftq_cluster")
     node.update("core/rules", "NEWEST", f"= {LATER}")
     for recipe in (_add_task_field, _add_setting, _add_verb, _add_word):
         recipe(wire, node)

@@ -40,7 +40,8 @@ def _written() -> Iterator[object]:
         operation = getattr(requests, f"{verb}_of")(service, document)
         yield encode_segment([operation, uploads.split(operation, "upload", 9)[1]])
     for episode in frozen.read(FIRST)[:_EPISODES]:
-        machine, export = frozen.replay(episode.log, FIRST), ExportParts()
+        machine = frozen.replay(episode.log, FIRST)
+        export = ExportParts()
         for chunk in machine.snapshot():
             yield encode_chunk(chunk)
             yield from map(encode_chunk, filter(None, map(export.add, chunk)))

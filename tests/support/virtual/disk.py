@@ -352,7 +352,8 @@ class VirtualDisk:
                 continue
             names.pop(kind.removeprefix("rename "), None)
             names[name] = inode
-        directory.live, directory.durable = names, dict(names)
+        directory.live = names
+        directory.durable = dict(names)
         directory.unsynced.clear()
 
     def _survivors(
@@ -376,7 +377,8 @@ class VirtualDisk:
         inode.sync()
 
     def _replay_some(self, inode: Inode) -> None:
-        pages, size = dict(inode.durable), inode.durable_size
+        pages = dict(inode.durable)
+        size = inode.durable_size
         kept = self.rng.randint(0, len(inode.unsynced))
         for kind, offset, data in inode.unsynced[:kept]:
             size = redo(pages, size, kind, offset, data)
@@ -385,7 +387,8 @@ class VirtualDisk:
                 for start, piece in sectors(offset, data):
                     if self.rng.random() < 0.5:
                         size = redo(pages, size, kind, start, piece)
-        inode.live, inode.live_size = pages, size
+        inode.live = pages
+        inode.live_size = size
 
     def _mix(self, inode: Inode, unit: int) -> None:
         """Keep or lose each unsynced block of ``unit`` bytes, and the new size, at random.

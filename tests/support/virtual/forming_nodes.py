@@ -105,7 +105,8 @@ class FormingWorld:
         name = next((name for name, at in self.addresses.items() if at == address), "")
         if name not in self.alive or name in self.down:
             raise PeerRequestError(f"{address} cannot be reached")
-        formation, directory = self.alive[name], self.directories[name]
+        formation = self.alive[name]
+        directory = self.directories[name]
         start = self.directories[asker].start
         identity = PeerIdentity(
             start.cluster_id if start else "", asker, self.directories[asker].data_dir_id

@@ -52,7 +52,8 @@ class HeldDisk:
         """Complete the running sync, which makes the writes before its start durable."""
         assert self._syncing is not None
         assert self._done is not None
-        self._durable, self._syncing = self._syncing, None
+        self._durable = self._syncing
+        self._syncing = None
         self._done(None)
 
     def fail_sync(self, error: Exception) -> None:

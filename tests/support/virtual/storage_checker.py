@@ -193,7 +193,8 @@ class Workload:
         self.serial = 0
 
     def run(self, steps: int) -> None:
-        names, weights = list(STEPS), list(STEPS.values())
+        names = list(STEPS)
+        weights = list(STEPS.values())
         for _ in range(steps):
             getattr(self, self.rng.choices(names, weights)[0])()
 
