@@ -77,7 +77,8 @@ def traced(pids: Mapping[str, int], folder: Path) -> Iterator[dict[str, Path]]:
 def _attach(pid: int, file: Path) -> "subprocess.Popen[str]":
     tracer = subprocess.Popen(
         [
-            requirements.program("strace"), "--follow-forks", "--absolute-timestamps=precision:us,format:unix", "--syscall-times=us",
+            requirements.program("strace"), "--follow-forks",
+            "--absolute-timestamps=precision:us,format:unix", "--syscall-times=us",
             "--decode-fds=path", f"--string-limit={_SHOWN_BYTES}", f"--trace={_CALLS}",
             f"--attach={pid}", f"--output={file}",
         ],

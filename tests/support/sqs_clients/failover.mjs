@@ -49,7 +49,10 @@ await concurrently(async () => {
     const { Messages } = await sqs.receiveMessage({ QueueUrl, MaxNumberOfMessages: 10, WaitTimeSeconds: 1 })
     if (!Messages) return
     received.push(...Messages.map(({ Body, MessageId }) => `${Body} ${MessageId}`))
-    await sqs.deleteMessageBatch({ QueueUrl, Entries: Messages.map(({ MessageId: Id, ReceiptHandle }) => ({ Id, ReceiptHandle })) })
+    await sqs.deleteMessageBatch({
+      QueueUrl,
+      Entries: Messages.map(({ MessageId: Id, ReceiptHandle }) => ({ Id, ReceiptHandle })),
+    })
   }
 })
 const { Attributes } = await sqs.getQueueAttributes({ QueueUrl, AttributeNames: ['All'] })

@@ -44,7 +44,9 @@ function check(string $queue, array $envelopes, array $expected): void
     $bus = new MessageBus([new HandleMessageMiddleware(new HandlersLocator([Mail::class => [$handler]]))]);
     $events = new EventDispatcher();
     $events->addSubscriber(new StopWorkerOnMessageLimitListener(count($expected)));
-    $events->addSubscriber(new SendFailedMessageForRetryListener(container($transport), container(new MultiplierRetryStrategy())));
+    $events->addSubscriber(
+        new SendFailedMessageForRetryListener(container($transport), container(new MultiplierRetryStrategy()))
+    );
     (new Worker(['sqs' => $transport], $bus, $events))->run(['sleep' => 10_000]);
     if ($handled !== $expected || $transport->getMessageCount() !== 0) {
         throw new RuntimeException("$queue: handled ".implode(', ', $handled));
@@ -53,7 +55,11 @@ function check(string $queue, array $envelopes, array $expected): void
 
 check(
     'messenger',
-    [new Envelope(new Mail('late'), [new DelayStamp(5_000)]), new Envelope(new Mail('flaky')), new Envelope(new Mail('ada'))],
+    [
+        new Envelope(new Mail('late'), [new DelayStamp(5_000)]),
+        new Envelope(new Mail('flaky')),
+        new Envelope(new Mail('ada')),
+    ],
     ['flaky', 'ada', 'flaky', 'late'],
 );
 $stamped = fn (string $to) => new Envelope(new Mail($to), [new AmazonSqsFifoStamp('group', $to)]);

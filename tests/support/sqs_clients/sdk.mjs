@@ -5,7 +5,8 @@ import { Consumer } from 'sqs-consumer'
 
 const sqs = new SQS()
 const create = async (QueueName, Attributes) => (await sqs.createQueue({ QueueName, Attributes })).QueueUrl
-const attributesOf = async (QueueUrl) => (await sqs.getQueueAttributes({ QueueUrl, AttributeNames: ['All'] })).Attributes
+const attributesOf = async (QueueUrl) =>
+  (await sqs.getQueueAttributes({ QueueUrl, AttributeNames: ['All'] })).Attributes
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 
 async function consumeAll(queueUrl, options) {
@@ -52,7 +53,10 @@ assert.deepEqual(batches, [bodies, undefined])
 const dead = await create('dead.fifo', { FifoQueue: 'true' })
 const RedrivePolicy = JSON.stringify({ deadLetterTargetArn: (await attributesOf(dead)).QueueArn, maxReceiveCount: 2 })
 const fifo = await create('consumer.fifo', { FifoQueue: 'true', ContentBasedDeduplication: 'true', RedrivePolicy })
-await sqs.sendMessageBatch({ QueueUrl: fifo, Entries: bodies.map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })) })
+await sqs.sendMessageBatch({
+  QueueUrl: fifo,
+  Entries: bodies.map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })),
+})
 let handled = ''
 await consumeAll(fifo, {
   batchSize: 1, terminateVisibilityTimeout: true, // sqs-consumer handles a larger batch concurrently, out of order
@@ -64,7 +68,10 @@ await consumeAll(fifo, {
 })
 assert.deepEqual([handled, (await attributesOf(dead)).ApproximateNumberOfMessages], ['abccdefgh', '1'])
 
-await sqs.sendMessageBatch({ QueueUrl: fifo, Entries: [...'xyz'].map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })) })
+await sqs.sendMessageBatch({
+  QueueUrl: fifo,
+  Entries: [...'xyz'].map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })),
+})
 const { Messages: group } = await sqs.receiveMessage({ QueueUrl: fifo, MaxNumberOfMessages: 10 })
 assert.deepEqual(group.map(({ Body }) => Body), [...'xyz'])
 console.log('sqs-consumer works')

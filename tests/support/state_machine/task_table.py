@@ -180,7 +180,8 @@ def modify(
     """A modification. Other arguments are fields of ``op.More``."""
     return op.Modify(
         op.MODIFY, header(key, fingerprint, by=by), claimant, inserts, changes,
-        [op.Delete(*part) for part in deletes], [op.Depend(*part) for part in depends], op.More(**more) if more else (),
+        [op.Delete(*part) for part in deletes], [op.Depend(*part) for part in depends],
+        op.More(**more) if more else (),
     )  # fmt: skip
 
 

@@ -137,7 +137,8 @@ def _add_operation(node: _Package) -> None:
     node.update(
         "service/checks/effects",
         "EFFECTS",
-        "|= {op.LATER_PAUSE: EFFECTS[op.PAUSE_GROUP]._replace(needs=lambda it, _: [(ADMIN, it.queue, False)], may_need=lambda *_: 0)}",
+        "|= {op.LATER_PAUSE: EFFECTS[op.PAUSE_GROUP]._replace("
+        "needs=lambda pause, _: [(ADMIN, pause.queue, False)], may_need=lambda *_: 0)}",
     )
     node.add_feature("Pauses.", "LaterPause")
 
