@@ -202,7 +202,12 @@ class Scenario:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/e2e backlog", description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of 4 GB to insert")
-    parser.add_argument("--link-mb-per-s", type=float, default=40.0, help="to the new node")
+    parser.add_argument(
+        "--link-mb-per-s",
+        type=float,
+        default=40.0,
+        help="the bandwidth of the link to the new node",
+    )
     given = parser.parse_args()
     max_bytes = FIXED_MEMORY_BYTES + given.scale * (MAX_MEMORY_BYTES - FIXED_MEMORY_BYTES)
     folder = Path(tempfile.mkdtemp(prefix="raftq-backlog-"))

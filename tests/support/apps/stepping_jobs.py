@@ -56,4 +56,4 @@ def step_violations(results: Mapping[int, list[str]], seen: Path) -> Iterator[st
     for number, result in results.items():
         for step in range(RESULTS):
             if got[number, step] != {result[step]}:
-                yield f"step {step} of job {number} gave {got[number, step]}, and the job {result[step]}"
+                yield f"step {step} of job {number} gave {got[number, step]}, but the job returned {result[step]}"

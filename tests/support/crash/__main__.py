@@ -24,8 +24,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/e2e crash")
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--nodes", type=int, default=1, help="1: a standalone node")
-    parser.add_argument("--workers", type=int, default=0, help="worker processes to kill instead")
-    parser.add_argument("--seconds", type=float, default=120, help="with --workers")
+    parser.add_argument(
+        "--workers", type=int, default=0, help="inject faults into this many worker processes"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=120, help="the duration of a run with --workers"
+    )
     parser.add_argument("--seed", type=int, default=time.time_ns() % 2**32)
     parser.add_argument("--snapshot-bytes", type=int, default=2**20)
     options = parser.parse_args()

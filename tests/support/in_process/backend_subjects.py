@@ -95,10 +95,10 @@ class MemoryNode:
         self.now_ms += ms
 
     async def restarted(self) -> Node:
-        raise AssertionError("nothing of it survives")
+        raise AssertionError("a memory backend cannot be restarted")
 
     async def after_power_cut(self) -> Node:
-        raise AssertionError("nothing of it survives")
+        raise AssertionError("a memory backend cannot be restarted")
 
 
 class OneNodeOfRaft:

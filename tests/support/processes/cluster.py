@@ -36,7 +36,7 @@ def until(condition: Callable[[], bool], what: str) -> None:
     began_s = time.monotonic()
     while not condition():
         waited_s = time.monotonic() - began_s
-        assert waited_s < WAIT_S, f"waited in vain until {what}"
+        assert waited_s < WAIT_S, f"timed out waiting until {what}"
         # Back off, because each poll costs the nodes CPU time.
         time.sleep(min(_PAUSE_S + waited_s / 10, _PAUSE_MAX_S))
 

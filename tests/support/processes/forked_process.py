@@ -84,7 +84,7 @@ class _ForkServer:
         with self._lock:
             socket.send_fds(self._requests, [command], stdio)
             answer = self._requests.recv(_PID_BYTES)
-        assert answer, "the Python that forks has ended"
+        assert answer, "the fork server has exited"
         return int.from_bytes(answer, "little")
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ class SteadyLoad:
             wanted = self.cycles + cycles
             assert self._done.wait_for(
                 lambda: self.cycles >= wanted or bool(self.failures), _MORE_S
-            ), "the load does not get on"
+            ), "the load makes no progress"
 
     def _run(self) -> None:
         with raftq.Client(self._url, claimant="load", timeout=_CALL_S) as client:

@@ -150,11 +150,11 @@ def unsynced(traces: Mapping[str, Trace], ids: Sequence[str], majority: int) -> 
             if " ok " in call.text and id_ in call.text
         ]
         if not replied_s:
-            found.append(f"{id_}: no answer is in the traces")
+            found.append(f"{id_}: the traces contain no response")
             continue
         synced = [name for name, trace in traces.items() if _is_synced(trace, id_, min(replied_s))]
         if len(synced) < majority:
-            found.append(f"{id_}: acknowledged when it was synced on {synced}")
+            found.append(f"{id_}: acknowledged when it was synced only on {synced}")
     return found
 
 

@@ -63,7 +63,7 @@ class UpgradeRounds(ClusterRounds):
         name = self._order.pop(0)
         if len(self._order) % 2 == 0:
             self._use_every_call()
-        until(self._is_settled, "all nodes hear each other")
+        until(self._is_settled, "the leader is in contact with all nodes")
         log_format = self._cluster.answer_of(name)["log_format"]
         self._first_format = self._first_format or log_format
         assert log_format == self._first_format
